@@ -6,10 +6,11 @@ use crate::{
     ClientNextHop, DryRunTrace, Setting, StackBypassEntry,
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     config::HOST_CACHE_LEN,
+    eviction::PORT_HOLDS,
     hook_probe::{MAX_PENDING_PROBES, PendingProbe},
     next_hop, offload,
     retry::RecentFailures,
-    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenFlowGrowth},
+    syn_flood::{HALF_OPEN_COUNTERS, HalfOpenFlowGrowth, RefusedSyns},
 };
 
 const CACHE_LINE_BYTES: usize = 64;
@@ -42,6 +43,11 @@ pub struct AgentBlock {
     pub pending_probes: [PendingProbe; MAX_PENDING_PROBES],
     /// The backends that have recently refused a flow, and the TCP connections that have got another backend.
     pub recent_failures: RecentFailures,
+    /// The last tick in which a SNAT port is held for the answer to a UDP flow that has lost its entry, by
+    /// [`crate::eviction::locate_port_hold`].
+    pub port_holds: [u32; PORT_HOLDS],
+    /// The SYNs that the host's firewall has recently refused.
+    pub refused_syns: RefusedSyns,
     /// The services that have refused a client because they have no backend, each as its index plus one. The
     /// agent takes them every second.
     pub refusing_services: [u64; REFUSING_SERVICES_LEN],

@@ -182,6 +182,7 @@ impl SnatSource {
     /// Packets to frontends on lower ports cannot be confused with replies, and so stay on the fast
     /// path.
     pub const FIRST_VIP_PORT: u16 = 1 << 15;
+    const VIP_PORTS_PER_HALF: u16 = 1 << 14;
 
     /// Returns the SNAT address and port range for flows that use their own VIP as the SNAT address.
     #[inline(always)]
@@ -191,6 +192,24 @@ impl SnatSource {
             first_port: Self::FIRST_VIP_PORT,
             port_count: u16::MAX - Self::FIRST_VIP_PORT + 1,
         }
+    }
+
+    /// Returns the half of the ports of [`Self::from_vip`] in which a new UDP flow looks first. A node that has just taken
+    /// an address over does not know the queries that its previous owner has sent. So it uses only the upper half until
+    /// their answers have arrived, and at other times prefers the lower half.
+    #[inline(always)]
+    pub const fn for_udp_from_vip(vip: Addr, follows_takeover: bool) -> Self {
+        Self {
+            addr: vip,
+            first_port: Self::FIRST_VIP_PORT + follows_takeover as u16 * Self::VIP_PORTS_PER_HALF,
+            port_count: Self::VIP_PORTS_PER_HALF,
+        }
+    }
+
+    /// Returns whether the upper half of a VIP's ports may serve a flow that finds none in this range.
+    #[inline(always)]
+    pub const fn is_lower_half_of_vip_ports(&self) -> bool {
+        (self.first_port == Self::FIRST_VIP_PORT) & (self.port_count == Self::VIP_PORTS_PER_HALF)
     }
 
     /// Returns a SNAT source that keeps the client's address `addr` and changes only the port. It

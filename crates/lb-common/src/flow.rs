@@ -1,5 +1,8 @@
 //! Flow entries for connection tracking: their contents, TCP state and timeouts.
 
+mod exchange;
+
+use self::exchange::{Step, count_step};
 use crate::{Addr, BackendId, Port, bits::BitField, flow_table::PackedTableEntry, hash};
 
 /// TCP header flags, byte 13 of the header (RFC 9293 section 3.1).
@@ -71,9 +74,7 @@ pub const fn ticks_left(expires: u32, now: u32) -> u32 {
 /// Upper bound of all flow timeouts, in ticks of about a second. The time until a flow entry expires is
 /// computed modulo 2²⁴, so a result above this bound means that the expiry time is in the past. This
 /// test works for 206 days after the expiry, until the 24-bit tick wraps around.
-pub const MAX_TIMEOUT_TICKS: u32 = (1 << MAX_TIMEOUT_BITS) - 1;
-/// Number of bits in `MAX_TIMEOUT_TICKS`, the upper bound of all flow timeouts.
-pub const MAX_TIMEOUT_BITS: u32 = 17;
+pub const MAX_TIMEOUT_TICKS: u32 = (1 << 17) - 1;
 /// Number of low bits of its expiry time (in ticks of about a second) that a flow entry stores.
 const STORED_TICK_BITS: u32 = 24;
 /// Mask of the low 24 bits of a time in ticks (about a second each). A flow entry stores only these
@@ -83,56 +84,11 @@ pub const TICK_MASK: u32 = u32::MAX >> (32 - STORED_TICK_BITS);
 /// Idle timeout in ticks of an established TCP connection. No other timeout is nearly as long.
 pub const ESTABLISHED_TIMEOUT: u32 = 86_400;
 /// Idle timeout in ticks of a UDP or SCTP flow that has had a reply.
-const REPLIED_DATAGRAM_TIMEOUT: u32 = 120;
-
-/// Idle time in ticks (about a second each) after which a full flow table may evict an established TCP
-/// connection. It is longer than the keepalive intervals of common applications. Entries of clients
-/// that vanished without a FIN would otherwise keep new flows out for a day.
-pub const TCP_ACTIVE_TICKS: u32 = 300;
-/// Idle time in ticks (about a second each) after which a full flow table may evict an established UDP
-/// or SCTP flow. It is short because nothing marks the end of such a flow, but longer than the interval
-/// at which replies restart the timeout, see [`next_timeout_refresh_tick`].
-pub const DATAGRAM_ACTIVE_TICKS: u32 = 20;
-
-/// Returns 1 if a flow is established and has had a packet recently, so that it must not be evicted,
-/// and 0 otherwise. `ticks_left` is the time until the flow expires, or 0 if it has expired.
-///
-/// The idle limit depends on the protocol, which a flow entry does not store. The protocol is inferred
-/// from `ticks_left`, because established TCP flows have a far longer timeout than others. The code is
-/// branch-free, because the verifier would explore a branch once for each entry of a bucket. The BPF
-/// program passes an optimisation barrier as `opaque`, so that the compiler adds no branch.
-#[inline(always)]
-pub fn is_active_branchless(state: FlowState, ticks_left: u32, opaque: impl Fn(u64) -> u64) -> u64 {
-    let is_active_tcp =
-        opaque(u64::from(ESTABLISHED_TIMEOUT - TCP_ACTIVE_TICKS).wrapping_sub(ticks_left.into()))
-            >> 63;
-    // The window of 32 ticks ends above the timeout, which allows for a CPU whose clock lags.
-    let outside_window =
-        ticks_left.wrapping_sub(REPLIED_DATAGRAM_TIMEOUT - DATAGRAM_ACTIVE_TICKS + 1) >> 5;
-    let mismatch = u32::from(state.flags_differing_from_established()) | outside_window;
-    is_active_tcp | opaque(u64::from(mismatch).wrapping_sub(1)) >> 63
-}
+pub(crate) const REPLIED_DATAGRAM_TIMEOUT: u32 = 120;
 
 /// Idle timeout in ticks of a half-closed TCP connection. It is long because the other side may
 /// still have much data to send.
 pub(crate) const HALF_CLOSED_TIMEOUT: u32 = 3_600;
-
-/// Time in ticks (about a second each) for which a flow without a completed handshake must be idle
-/// before it may be evicted to free its SNAT port. A real client would have completed its handshake
-/// by then.
-const EVICTION_IDLE_TICKS: u64 = 2;
-
-/// Returns the remaining lifetime, in ticks of about a second, at or below which a flow that is not
-/// assured counts as idle and may be evicted. It is the flow's [`FlowState::idle_timeout_ticks`] minus
-/// [`EVICTION_IDLE_TICKS`].
-///
-/// A flow is assured, as in `nf_conntrack`, once it is both [`FlowState::REPLIED`] and
-/// [`FlowState::CONFIRMED`]. `tcp` and `replied` are 0 or 1, so that the computation needs no
-/// branch.
-#[inline(always)]
-pub const fn max_ticks_left_to_evict_unassured_flow(tcp: u64, replied: u64) -> u64 {
-    30 - EVICTION_IDLE_TICKS + 30 * tcp + 90 * replied * (1 - tcp)
-}
 
 /// Returns the tick until which a flow's replies may skip restarting its idle timeout. Call it when a
 /// reply at tick `now` has restarted the timeout and moved the flow to `state`. Ticks last about a
@@ -141,14 +97,17 @@ pub const fn max_ticks_left_to_evict_unassured_flow(tcp: u64, replied: u64) -> u
 /// Skipping the restart saves an access to the flow entry. Replies for which
 /// [`tcp_flag::changes_tcp_state`] holds never skip it. For TCP, the client's ACKs restart the
 /// timeout as well. A UDP flow that only the backend keeps alive may expire early by up to the
-/// skipped interval.
+/// skipped interval. Until such a flow is assured, its replies are counted, and its idle time must be exact.
 #[inline(always)]
 pub const fn next_timeout_refresh_tick(now: u32, state: FlowState, tcp: bool) -> u32 {
-    match (tcp, state.is_closing()) {
-        (_, true) => overdue_timeout_refresh_tick(now),
-        (true, false) => now.wrapping_add(MAX_SKIP_REFRESH_TICKS) & TICK_MASK,
-        (false, false) => now.wrapping_add(16) & TICK_MASK,
+    if state.is_closing() || !tcp && !state.contains(FlowState::CONFIRMED) {
+        return overdue_timeout_refresh_tick(now);
     }
+    let skipped_ticks = match tcp {
+        true => MAX_SKIP_REFRESH_TICKS,
+        false => 16 * !state.contains(FlowState::REPLY_DUE) as u32,
+    };
+    now.wrapping_add(skipped_ticks) & TICK_MASK
 }
 
 /// Returns a [`next_timeout_refresh_tick`] deadline that has already passed, so that the next reply
@@ -177,6 +136,8 @@ pub const DROP_UNMATCHED_REPLIES_KEY: Addr = Addr::from_words([0; 4]);
 
 /// The connection tracking state of a flow, as a set of flags. The flags determine the flow's
 /// timeout and its displayed state.
+///
+/// Until a datagram flow is assured, `REPLIED`, `CONFIRMED` and `REPLY_DUE` together count its queries and replies.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FlowState(pub u8);
@@ -205,11 +166,29 @@ impl FlowState {
     ///
     /// A SYN with data sets the flag until the handshake is complete, so that it is not [retried](crate::retry).
     pub const INFERRED: Self = Self(1 << 7);
+    /// The first reply to a datagram flow is not its last. The flag has the bit of [`Self::INFERRED`], which only TCP uses.
+    pub const REPLY_DUE: Self = Self::INFERRED;
 
-    /// Returns the state after a packet from the client with `tcp_flags` (0 for UDP).
+    /// Returns the state after a flow's first packet, which has `tcp_flags` (0 for UDP).
+    #[inline(always)]
+    pub const fn of_first_packet(tcp_flags: u8) -> Self {
+        Self::NEW.apply_client_flags(tcp_flags)
+    }
+
+    /// Returns the state after a further packet from the client with `tcp_flags` (0 for UDP).
     #[inline(always)]
     #[must_use]
     pub const fn after_client_packet(self, tcp_flags: u8) -> Self {
+        count_step(
+            self.apply_client_flags(tcp_flags),
+            self,
+            Step::Query,
+            tcp_flags == 0,
+        )
+    }
+
+    #[inline(always)]
+    const fn apply_client_flags(self, tcp_flags: u8) -> Self {
         let state = self.apply_fin_and_rst(tcp_flags, Self::CLIENT_FIN, Self::CLIENT_RST);
         // UDP has no handshake, so a datagram confirms the flow only if the backend has replied
         // before. With a bare reset, a client rejects the answer to its SYN.
@@ -224,7 +203,22 @@ impl FlowState {
     #[must_use]
     pub const fn after_backend_packet(self, tcp_flags: u8) -> Self {
         let state = self.apply_fin_and_rst(tcp_flags, Self::BACKEND_FIN, Self::BACKEND_RST);
-        Self(state.0 | Self::REPLIED.0)
+        count_step(
+            Self(state.0 | Self::REPLIED.0),
+            self,
+            Step::Reply,
+            tcp_flags == 0,
+        )
+    }
+
+    /// Returns the state from which the datagram that has led to this one leads to it again.
+    #[inline(always)]
+    #[must_use]
+    pub const fn before_repeated_datagram(self, is_reply: bool) -> Self {
+        match is_reply {
+            true => count_step(self, self, Step::UndoReply, true),
+            false => count_step(self, self, Step::UndoQuery, true),
+        }
     }
 
     /// Returns the state after a client packet with `tcp_flags` (0 for UDP), for a flow whose
@@ -239,7 +233,7 @@ impl FlowState {
     pub const fn after_client_packet_of_one_way_flow(self, tcp_flags: u8) -> Self {
         let replied = is_not_initial_syn(tcp_flags) as u8 * Self::REPLIED.0;
         let backend_fin = (tcp_flags & tcp_flag::FIN) * Self::BACKEND_FIN.0;
-        Self(self.after_client_packet(tcp_flags).0 | replied | backend_fin)
+        Self(self.apply_client_flags(tcp_flags).0 | replied | backend_fin)
     }
 
     #[inline(always)]
@@ -261,20 +255,30 @@ impl FlowState {
         self.0 & other.0 == other.0
     }
 
-    /// Returns whether the flow is confirmed in both directions, and neither side has closed or
-    /// reset it.
-    pub const fn is_established(self) -> bool {
-        self.flags_differing_from_established() == 0
+    /// Returns whether the client has evidently received a reply, as with `nf_conntrack`'s `IPS_ASSURED`. A sender with
+    /// a forged address cannot cause that.
+    #[inline(always)]
+    pub const fn is_assured(self, tcp: bool) -> bool {
+        self.contains(Self(Self::REPLIED.0 | Self::CONFIRMED.0))
+            & (tcp | !self.contains(Self::REPLY_DUE))
     }
 
-    /// Returns the handshake, FIN and RST flags in which this state differs from that of an established
-    /// flow. The result is 0 if the flow is established.
+    /// Returns whether the flow is assured, and neither side has closed or reset it.
     #[inline(always)]
-    const fn flags_differing_from_established(self) -> u8 {
-        let assured = Self::REPLIED.0 | Self::CONFIRMED.0;
-        let closing =
-            Self::CLIENT_FIN.0 | Self::BACKEND_FIN.0 | Self::CLIENT_RST.0 | Self::BACKEND_RST.0;
-        self.0 & (assured | closing) ^ assured
+    pub const fn is_established(self, tcp: bool) -> bool {
+        self.is_assured(tcp) && !self.is_closing()
+    }
+
+    /// Returns whether the flow is established, and only a FIN or an RST can change its state.
+    #[inline(always)]
+    pub const fn is_settled(self) -> bool {
+        self.0 & !Self::NAT.0 == Self::REPLIED.0 | Self::CONFIRMED.0
+    }
+
+    /// Returns whether a datagram flow has had one reply for each of its first queries and nothing since, or was refused.
+    #[inline(always)]
+    pub const fn is_finished_exchange(self) -> bool {
+        (self.0 & !Self::NAT.0 == Self::REPLIED.0) | self.contains(Self::BACKEND_RST)
     }
 
     /// Returns whether the client of a TCP flow has sent nothing but its SYN.
@@ -308,7 +312,7 @@ impl FlowState {
     #[inline(always)]
     pub const fn may_continue_after_reset(self) -> bool {
         self.is_reset()
-            && Self(self.0 & !(Self::CLIENT_RST.0 | Self::BACKEND_RST.0)).is_established()
+            && Self(self.0 & !(Self::CLIENT_RST.0 | Self::BACKEND_RST.0)).is_established(true)
     }
 
     /// Returns whether the connection has been reset or both sides have sent FIN.
@@ -464,6 +468,7 @@ impl Flow {
     }
 
     /// Returns the number of ticks from the flow's last refresh until `now`.
+    #[inline(always)]
     pub const fn idle_ticks(&self, now: u32, tcp: bool) -> u32 {
         let refreshed = self
             .expires_at_tick
@@ -542,70 +547,23 @@ mod tests {
     fn one_way_flow_is_closed_by_the_clients_fin() {
         let open = FlowState::NEW.after_client_packet_of_one_way_flow(tcp_flag::ACK);
         let closed = open.after_client_packet_of_one_way_flow(tcp_flag::FIN | tcp_flag::ACK);
-        assert!(open.is_established() && closed.is_closed());
+        assert!(open.is_established(true) && closed.is_closed());
         assert_eq!(closed.idle_timeout_ticks(true), 60);
     }
 
     #[test]
-    fn udp_flow_is_assured_once_the_client_sends_again_after_a_reply() {
-        let is_assured = |state: FlowState| {
-            state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED)
-        };
-        let unreplied = FlowState::default()
-            .after_client_packet(0)
-            .after_client_packet(0);
-        let answered = unreplied.after_backend_packet(0);
-        assert!(!is_assured(unreplied) && !is_assured(answered));
-        assert!(is_assured(answered.after_client_packet(0)));
-        let one_way = FlowState::default().after_client_packet_of_one_way_flow(0);
-        assert!(
-            !is_assured(one_way) && is_assured(one_way.after_client_packet_of_one_way_flow(0)),
-            "replies are not tracked"
-        );
-        let syn_sent = FlowState::default().after_client_packet_of_one_way_flow(tcp_flag::SYN);
-        assert!(
-            !is_assured(syn_sent)
-                && is_assured(syn_sent.after_client_packet_of_one_way_flow(tcp_flag::ACK))
-        );
-    }
-
-    #[test]
-    fn unestablished_flow_becomes_evictable_after_the_same_idle_time_in_every_state() {
-        let (syn, no_flags) = (tcp_flag::SYN, 0);
-        for (flags, tcp) in [(syn, true), (no_flags, false)] {
-            let unreplied = FlowState::default().after_client_packet(flags);
-            for state in [
-                unreplied,
-                unreplied.after_backend_packet(flags | tcp_flag::ACK),
-            ] {
-                let left = u64::from(state.idle_timeout_ticks(tcp)) - EVICTION_IDLE_TICKS;
-                let replied = state.contains(FlowState::REPLIED);
-                assert_eq!(
-                    max_ticks_left_to_evict_unassured_flow(tcp.into(), replied.into()),
-                    left,
-                    "{}",
-                    state.name(tcp)
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn only_an_established_flow_with_a_recent_packet_is_protected_from_eviction() {
-        for (tcp, active_ticks) in [(true, TCP_ACTIVE_TICKS), (false, DATAGRAM_ACTIVE_TICKS)] {
-            for state in (0..1 << 7).map(FlowState) {
-                let timeout = state.idle_timeout_ticks(tcp);
-                // An idle time of -1 occurs on a CPU whose clock lags.
-                for idle in (-1..400).filter(|idle| *idle <= timeout.cast_signed()) {
-                    let left = timeout.wrapping_add_signed(-idle);
-                    assert_eq!(
-                        is_active_branchless(state, left, |value| value) == 1,
-                        state.is_established() && idle < active_ticks.cast_signed(),
-                        "{state:?}, tcp {tcp}, idle for {idle} ticks"
-                    );
-                }
-                assert_eq!(is_active_branchless(state, 0, |value| value), 0, "expired");
-            }
+    fn a_flow_without_tracked_replies_is_assured_by_its_second_packet() {
+        for (first, second) in [(0, 0), (tcp_flag::SYN, tcp_flag::ACK)] {
+            let (tcp, state) = (
+                first != 0,
+                FlowState::NEW.after_client_packet_of_one_way_flow(first),
+            );
+            assert!(!state.is_assured(tcp));
+            assert!(
+                state
+                    .after_client_packet_of_one_way_flow(second)
+                    .is_assured(tcp)
+            );
         }
     }
 

@@ -8,7 +8,7 @@
 use crate::{
     FlowState, Port,
     bits::BitField,
-    flow::{has_expired, tcp_flag},
+    flow::{count_ticks_since, has_expired, tcp_flag},
 };
 
 /// A tracked connection of the host's own network stack: the value of the `HOST_FLOWS` map, one
@@ -51,6 +51,17 @@ impl HostStackConnection {
     #[inline(always)]
     pub const fn is_expired(self, now: u32) -> bool {
         has_expired(Self::EXPIRES.get(self.0) as u32, now)
+    }
+
+    /// Returns the number of ticks from the connection's last packet until `now`.
+    #[inline(always)]
+    pub const fn idle_ticks(self, now: u32, tcp: bool) -> u32 {
+        let expires = Self::EXPIRES.get(self.0) as u32;
+        count_ticks_since(
+            expires.wrapping_sub(self.state().idle_timeout_ticks(tcp)),
+            now,
+            31,
+        )
     }
 
     /// Returns whether a TCP connection is closed, and has had a whole tick for its last segments.

@@ -23,6 +23,7 @@ pub mod checksum;
 pub mod claim;
 pub mod config;
 pub mod device;
+pub mod eviction;
 pub mod filter;
 pub mod firewall;
 pub mod flow;

@@ -45,6 +45,9 @@ pub struct BackendFailures {
     pub refusals: [Refusals; 2],
     /// The flows that have met a socket in TIME_WAIT.
     pub port_trials: PortTrials,
+    /// The last tick in which the backend counts as one that answers datagrams. The field names no backend, so that
+    /// another with the same record cannot take the protection of waiting flows away.
+    pub answers_until_tick: u32,
 }
 
 /// The progress of a TCP connection whose first backend has failed.

@@ -49,6 +49,9 @@ pub enum Setting {
     /// The last tick in which the frontends on the host's own addresses take new clients, or zero. An agent sets it when
     /// it stops for good.
     HostFrontendsEnd,
+    /// The last tick in which answers to the UDP flows of a VIP's previous owner may arrive, see
+    /// [`crate::SnatSource::for_udp_from_vip`].
+    TakeoverEnd,
     /// The time in nanoseconds, in a test that has loaded the programs with a simulated clock.
     SimulatedTime,
 }

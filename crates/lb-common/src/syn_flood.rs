@@ -4,6 +4,9 @@
 //! limit, a SYN starts a flow only if it is a retransmission. A real client retransmits after one
 //! second (RFC 6298 section 2.1), with the same sequence number. A flood with random addresses,
 //! ports or sequence numbers does not.
+//!
+//! SYNs that the host's firewall refuses start no flow, so they have a count of their own. Beyond the same limit, only the
+//! sources that were refused must retransmit, which is cheaper than asking the firewall about each SYN.
 
 use crate::{Tuple, flow::has_expired, hash};
 
@@ -45,6 +48,40 @@ impl HalfOpenFlowGrowth {
     #[inline(always)]
     pub const fn has_grown_by(self, limit: u32, now: u32) -> bool {
         !self.is_outdated(now) & (self.0 as u32 as u64 >= Self::BIAS as u64 + limit as u64)
+    }
+}
+
+/// The length of [`RefusedSyns::sources`].
+pub const REFUSED_SOURCES: usize = 1 << 14;
+
+/// The SYNs that the host's firewall has recently refused.
+#[repr(C)]
+pub struct RefusedSyns {
+    /// Their number in the current tick, for all services.
+    pub count: HalfOpenFlowGrowth,
+    /// The fingerprints of their sources, direct-mapped. A source that is overwritten costs another question.
+    pub sources: [u32; REFUSED_SOURCES],
+}
+
+/// The place and the content of a source's entry in [`RefusedSyns::sources`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RefusedSourceKey {
+    /// The index of the entry.
+    pub index: u32,
+    /// A hash of the source and the frontend. It changes every eight ticks, so that a lifted ban is soon forgotten.
+    pub fingerprint: u32,
+}
+
+impl RefusedSourceKey {
+    /// Hashes the source address and the destination of `tuple` at tick `now`.
+    #[inline(always)]
+    pub const fn new(tuple: &Tuple, secret: u64, now: u32) -> Self {
+        let source = hash::addr_and_number_hash(&tuple.src, secret ^ tuple.dst_port.get() as u64);
+        let hash = hash::addr_and_number_hash(&tuple.dst, source);
+        Self {
+            index: hash::reduce_to_range(hash, REFUSED_SOURCES as u32),
+            fingerprint: (hash >> 16) as u32 ^ now >> 3,
+        }
     }
 }
 

@@ -234,8 +234,9 @@ fn list_free_backend_indices(live_state: &LiveMapState) -> impl Iterator<Item = 
             .flatten()
     };
     let reuse_dead_last = live_state.keeps_removed_backend_flows;
+    let never_used = live_state.backends.never_used_indices();
     let indices = dead(!reuse_dead_last)
-        .chain(live_state.backends.never_used_indices())
+        .chain(never_used.take_while(|index| (*index as usize) < live_state.limits.backends))
         .chain(dead(reuse_dead_last));
     indices.filter(|index| !live_state.recently_freed_backend_indices.contains(index))
 }

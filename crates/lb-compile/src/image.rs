@@ -13,7 +13,9 @@ use ipnet::IpNet;
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Device, Family, Frontend, FrontendMapValue,
     LocalBackend, NodePortState, Port, Protocol, ServiceClient, Slot, SlotTable,
-    affinity_link::ServiceBackend, config::MAX_SERVICES, port_range::PortRanges,
+    affinity_link::ServiceBackend,
+    config::{self, MAX_SERVICES},
+    port_range::PortRanges,
 };
 use lb_model::ServiceName;
 
@@ -99,6 +101,45 @@ pub enum MapEntryShortage {
     PortRanges,
     /// The session affinity does not span the ports, because `AFFINITY_LINKS` has no room.
     AffinityLinks,
+    /// The service or a new frontend of it is missing, because it does not fit into the [`MapLimits`].
+    Growth,
+}
+
+/// The capacities of the maps. They are below the defaults only while a map cannot grow on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MapLimits {
+    /// The number of slots.
+    pub slots: usize,
+    /// The number of service indices.
+    pub services: usize,
+    /// The number of frontends for packets from outside.
+    pub frontends: usize,
+    /// The number of frontends for the node's own sockets.
+    pub socket_frontends: usize,
+    /// The number of backend indices.
+    pub backends: usize,
+    /// The number of entries for local backends.
+    pub local_backends: usize,
+}
+
+impl Default for MapLimits {
+    fn default() -> Self {
+        Self {
+            slots: config::MAX_SLOTS,
+            services: MAX_SERVICES,
+            frontends: config::MAX_FRONTENDS,
+            socket_frontends: config::MAX_SOCKET_FRONTENDS,
+            backends: config::MAX_BACKENDS,
+            local_backends: config::MAX_LOCAL_BACKEND_ENTRIES,
+        }
+    }
+}
+
+impl MapLimits {
+    /// Returns whether any map is stuck below its largest size.
+    pub fn are_reduced(&self) -> bool {
+        *self != Self::default()
+    }
 }
 
 impl MapEntryShortage {
@@ -128,6 +169,9 @@ impl MapEntryShortage {
             Self::AffinityLinks => {
                 "the session affinity applies to each port and traffic policy separately, because too \
                  many backends share one; use port ranges in place of single ports"
+            }
+            Self::Growth => {
+                "it is not served on this node, or not at its new addresses, because the maps are full"
             }
         }
     }
@@ -286,6 +330,8 @@ pub struct LiveMapState {
     /// Whether existing connections to removed backends are kept. If so, the indices of those
     /// backends are reused last, and replies from their addresses are still translated.
     pub keeps_removed_backend_flows: bool,
+    /// The capacities that the result must keep to.
+    pub limits: MapLimits,
 }
 
 impl MapImage {

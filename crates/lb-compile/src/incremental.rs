@@ -41,7 +41,7 @@ fn try_compile_incremental(
     live_state: &LiveMapState,
     cache: &mut CompileCache,
 ) -> Option<MapImage> {
-    if !image.map_entry_shortages.is_empty() {
+    if !image.map_entry_shortages.is_empty() || live_state.limits.are_reduced() {
         return None;
     }
     cache.service_index.update(&current.0.services);

@@ -23,6 +23,7 @@ mod affinity_links;
 mod backends;
 pub mod flow_failures;
 pub mod flow_fate;
+mod growth;
 pub mod image;
 mod incremental;
 mod local_backends;
@@ -156,6 +157,19 @@ fn compile_full<'a>(
         port_ranges,
         map_entry_shortages: mut shortages,
     } = variants::split_services_by_family_and_policy(effective, node_facts, live_state)?;
+    if live_state.limits.are_reduced() {
+        growth::remove_frontends_over_limits(&mut variants, live_state, &mut shortages);
+        service_variant_by_frontend.retain(|frontend, key| {
+            variants
+                .get(key)
+                .is_some_and(|variant| variant.external_frontends.contains(frontend))
+        });
+        variant_by_socket_frontend.retain(|frontend, key| {
+            variants
+                .get(key)
+                .is_some_and(|variant| variant.socket_lb_frontends.contains(frontend))
+        });
+    }
     let service_indices = services::assign_service_indices(&variants, live_state);
     if service_indices.len() < variants.len() {
         let has_index = |variant_key: &_| service_indices.contains_key(variant_key);

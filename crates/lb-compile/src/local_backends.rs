@@ -8,7 +8,7 @@ use lb_common::{ForwardingMode, Frontend, LocalBackend};
 use super::{
     frontend_key,
     image::{LiveMapState, MapImage, endpoint_key, reorder_to_fill_btree_nodes},
-    shortage::MAX_LOCAL_BACKENDS,
+    shortage::max_local_backends,
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
@@ -66,7 +66,7 @@ pub(super) fn keep_entries_of_live_backends(image: &mut MapImage, live_state: &L
         let live = live_state.local_backends.get(&key);
         if let Some(&entry) = live.filter(|entry| entry.backend == backend.id)
             && !image.local_backends.contains_key(&key)
-            && image.local_backends.len() < MAX_LOCAL_BACKENDS
+            && image.local_backends.len() < max_local_backends(&live_state.limits)
         {
             image.local_backends.insert(key, entry);
         }

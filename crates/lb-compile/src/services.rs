@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
-use lb_common::config::MAX_SERVICES;
 use lb_model::Frontend;
 
 use super::{
@@ -48,7 +47,7 @@ pub(super) fn assign_service_indices(
         return indices;
     }
     // A live or quarantined index is not free, even if this compile releases it.
-    let mut is_free = vec![true; MAX_SERVICES];
+    let mut is_free = vec![true; live_state.limits.services];
     let of_packets = live_state
         .frontends
         .values()

@@ -4,19 +4,20 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use lb_common::{ForwardingMode, config::MAX_LOCAL_BACKEND_ENTRIES};
+use lb_common::ForwardingMode;
 use lb_model::Frontend;
 
 use super::{
     frontend_key,
-    image::{LiveMapState, MapEntryShortage, MapEntryShortages},
+    image::{LiveMapState, MapEntryShortage, MapEntryShortages, MapLimits},
     variants::{ServiceFamilyPolicyKey, ServiceVariant},
 };
 
-/// Maximum number of backends on this node. The rest of `LOCAL_BACKENDS` is for the entries of
+/// Returns the maximum number of backends on this node. The rest of `LOCAL_BACKENDS` is for the entries of
 /// removed backends, which stay for a while.
-pub(super) const MAX_LOCAL_BACKENDS: usize =
-    MAX_LOCAL_BACKEND_ENTRIES - MAX_LOCAL_BACKEND_ENTRIES / 16;
+pub(super) const fn max_local_backends(limits: &MapLimits) -> usize {
+    limits.local_backends - limits.local_backends / 16
+}
 
 /// Removes local endpoints until the rest fit into `LOCAL_BACKENDS`. The newest services lose theirs
 /// first.
@@ -33,8 +34,12 @@ pub(super) fn remove_local_endpoints_over_map_capacity(
     let count = endpoints
         .filter(|endpoint| endpoint.forwarding_mode() == ForwardingMode::Local)
         .count();
-    let mut free = MAX_LOCAL_BACKEND_ENTRIES.saturating_sub(live_state.local_backends.len());
-    if count <= free.min(MAX_LOCAL_BACKENDS) {
+    let max_count = max_local_backends(&live_state.limits);
+    let mut free = live_state
+        .limits
+        .local_backends
+        .saturating_sub(live_state.local_backends.len());
+    if count <= free.min(max_count) {
         return;
     }
     variants.sort_by_key(|variant| {
@@ -52,7 +57,7 @@ pub(super) fn remove_local_endpoints_over_map_capacity(
                 return true;
             }
             let is_new = !live_state.local_backends.contains_key(&key);
-            if kept.len() == MAX_LOCAL_BACKENDS || is_new && free == 0 {
+            if kept.len() == max_count || is_new && free == 0 {
                 return false;
             }
             free -= usize::from(is_new);

@@ -110,8 +110,11 @@ impl<'a> LookupTableBuilder<'a> {
         {
             return live;
         }
+        let is_limited = self.allocator.is_limited;
         let mut allocate = |len| Some((self.allocator.allocate(len)?, len));
         allocate(wanted).or(live).or_else(|| match is_maglev {
+            // Other nodes have room for the whole table, and stateless flows need the same one everywhere.
+            true if is_limited => None,
             true => maglev::all_table_sizes()
                 .rev()
                 .filter(|&len| len < wanted)
@@ -314,6 +317,9 @@ struct SlotAllocator {
     /// The free ranges, as offset → length.
     free_range_len_by_offset: BTreeMap<u32, u32>,
     free_slot_count: u32,
+    /// Whether the array cannot grow. Each table then gets the shortest range that fits, so that a small one does not split
+    /// the range of a Maglev table whose backends are down.
+    is_limited: bool,
 }
 
 impl SlotAllocator {
@@ -341,7 +347,7 @@ impl SlotAllocator {
             }
             end = end.max(first.saturating_add(len));
         }
-        let capacity = MAX_SLOTS as u32;
+        let capacity = live_state.limits.slots as u32;
         if end < capacity {
             gaps.insert(end, capacity - end);
         }
@@ -349,15 +355,18 @@ impl SlotAllocator {
         Self {
             free_range_len_by_offset: gaps,
             free_slot_count,
+            is_limited: live_state.limits.slots < MAX_SLOTS,
         }
     }
 
-    /// Allocates `len` slots from the first free range that is long enough. Returns their offset.
+    /// Allocates `len` slots from a free range that is long enough. Returns their offset.
     fn allocate(&mut self, len: u32) -> Option<u32> {
-        let (&first, &gap_len) = self
-            .free_range_len_by_offset
-            .iter()
-            .find(|&(_, &gap_len)| gap_len >= len)?;
+        let gaps = self.free_range_len_by_offset.iter();
+        let mut gaps = gaps.filter(|&(_, &gap_len)| gap_len >= len);
+        let (&first, &gap_len) = match self.is_limited {
+            true => gaps.min_by_key(|&(_, &gap_len)| gap_len),
+            false => gaps.next(),
+        }?;
         self.free_range_len_by_offset.remove(&first);
         if gap_len > len {
             self.free_range_len_by_offset

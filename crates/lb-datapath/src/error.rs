@@ -27,6 +27,8 @@ pub enum DatapathError {
         "the BPF maps must grow for the latest change, which takes a few seconds; wait for that"
     )]
     MapsGrowing,
+    #[error("{0}")]
+    MapsCannotGrow(String),
     #[error(
         "the kernel verifies the programs for a new kind of interface, which takes a few seconds; wait for that"
     )]

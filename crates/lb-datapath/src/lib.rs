@@ -70,7 +70,6 @@ pub use self::{
     },
     load::adapt_object_to_kernel,
     maps::{
-        capacity::count_possible_cpus,
         diff::MapWriteCounts,
         dirs::maps_dir,
         flow_tables::{FlowTables, StoredFlow},
@@ -82,6 +81,7 @@ pub use self::{
         DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,
         StackBypassMode,
     },
+    resize::memory::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB},
     services::{
         claims::ArpResponderDeadline, drain_window::DrainedSlots, reset_holds::TcpResetSuppression,
     },

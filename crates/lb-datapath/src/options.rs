@@ -56,6 +56,8 @@ pub struct Options {
     pub keeps_line_info: bool,
     /// The number of threads that may load programs in parallel. Each needs the verifier's memory.
     pub max_loader_threads: usize,
+    /// Returns the present memory limit in bytes. No map grows beyond it.
+    pub read_memory_limit: fn() -> Option<u64>,
     /// Whether the programs have their fast path. Tests turn it off to compare the two paths.
     pub has_fast_path: bool,
     /// The time at which a test's simulated clock starts, or `None` for the kernel's clocks.
@@ -117,6 +119,7 @@ impl Default for Options {
             keeps_line_info: true,
             // More would not help, because only this many programs take long to verify.
             max_loader_threads: 6,
+            read_memory_limit: || None,
             has_fast_path: true,
             simulated_start_time: None,
             preloaded_programs: PreloadedPrograms::WithXdp,

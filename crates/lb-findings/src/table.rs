@@ -87,7 +87,7 @@ findings! {
         "give it fewer ports, addresses or backends";
     MapsFull = "maps-full", Trouble, "service port",
         "The maps of this node have no room for a part of a service.",
-        "wait until removed entries are free, or remove Services";
+        "wait until removed entries are free, remove Services, or raise the memory limit";
     ServiceReduced = "service-reduced", Warning, "Service",
         "A Service is served with smaller slot tables, or without an external IP that is not allowed.",
         "use fewer ports, or an allowed address";
@@ -346,6 +346,9 @@ findings! {
     ReplicaStoreFull = "replica-store-full", Warning, "node",
         "The other nodes have more connections than this one can take over.",
         "raise --max-flows";
+    TakeoverIncomplete = "takeover-incomplete", Warning, "node",
+        "In the last 5 min, connections of another node have found no room in the flow table, or have evicted idle ones.",
+        "restart the agent with a higher --max-flows";
 
     FlowTableNearlyFull = "flow-table-nearly-full", Warning, "node",
         "Established connections fill 80% of the flow table.",
@@ -361,7 +364,7 @@ findings! {
         "add backends, widen --snat-ports, or use mode dsr";
     SnatPortsExhausted = "snat-ports-exhausted", Warning, "node",
         "In the last 5 min, new connections have found no free source port.",
-        "add backends, widen --snat-ports, or use mode dsr";
+        "look for a UDP backend that answers slowly, add backends, widen --snat-ports, or use mode dsr";
     SynFlood = "syn-flood", Warning, "node",
         "In the last 5 min, half-open connections have piled up, and SYNs were dropped.",
         "look for a flood or for backends that do not answer, or raise --half-open-limit";

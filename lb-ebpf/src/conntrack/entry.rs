@@ -4,9 +4,10 @@
 use lb_common::{
     BackendId, Flow, FlowOrigin, FlowState, FlowTuples, PackedTableEntry, Protocol, ReverseNatData,
     Setting, Tuple, Verdict,
+    eviction::{SILENT_TICKS, rank_port_for_reuse},
     flow::{
-        MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, max_ticks_left_to_evict_unassured_flow,
-        next_timeout_refresh_tick, overdue_timeout_refresh_tick, ticks_left,
+        MAX_TIMEOUT_TICKS, can_skip_timeout_refresh, next_timeout_refresh_tick,
+        overdue_timeout_refresh_tick, ticks_left,
     },
     flow_table::{HashedTuple, WAYS},
     time_wait::REJECTED_HANDSHAKE,
@@ -14,7 +15,7 @@ use lb_common::{
 
 use crate::{
     conntrack::{
-        open_flows,
+        eviction, open_flows,
         table::{self, Prefetch, TableEntrySnapshot},
     },
     maps::{FLOW_TUPLES, FLOWS, REPLIES, read_setting},
@@ -206,6 +207,7 @@ fn flow_tuples_at(flow_index: u32) -> Option<&'static FlowTuples> {
 
 /// The flows that may be evicted so that a new flow can use their reply tuple. Expired and reset
 /// flows can always be evicted, except that a [`REJECTED_HANDSHAKE`] counts as idle. Each level includes the levels before it.
+/// Only TCP uses the higher levels, and the SNAT ports of UDP have [`is_udp_port_available`].
 #[derive(Clone, Copy)]
 pub enum EvictPolicy {
     /// Evict only expired and reset flows.
@@ -237,27 +239,88 @@ pub fn is_reply_tuple_available(
     evict_policy: u32,
     scratch: &mut Scratch,
 ) -> bool {
-    scratch.reply_tuple = scratch.translated.reversed();
-    scratch.new_flow.flow_index_to_evict = FlowTuples::NO_INDEX;
-    let Some((found, tuples, reply_index)) = follow_reply_entry_to_flow(&scratch.reply_tuple)
-    else {
+    let Some(holder) = find_holder_of_reply_tuple(headers, scratch) else {
         return true;
     };
-    let is_same_client = tuples.original.eq_branchless(&headers.tuple);
-    let PackedTableEntry([word, _]) = found.entry;
-    let evictable = is_evictable_branchless(found.entry, now, headers.tuple.protocol, evict_policy);
-    // An entry that another CPU has locked also counts as in use.
-    let in_use =
-        (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
-    if !is_same_client & (in_use & 1 != 0) {
+    let evictable =
+        is_evictable_branchless(holder.entry, now, headers.tuple.protocol, evict_policy);
+    let is_available = holder.try_choose_for_eviction(evictable, scratch);
+    if !is_available {
         let both_fins = FlowState(FlowState::CLIENT_FIN.0 | FlowState::BACKEND_FIN.0);
         scratch.port_search.closed_flow_collision_count +=
-            u32::from(FlowState(word as u8).contains(both_fins));
-        return false;
+            u32::from(Flow::from_entry(holder.entry).state.contains(both_fins));
     }
-    scratch.new_flow.flow_index_to_evict = found.index;
-    scratch.new_flow.reply_index_to_evict = reply_index;
-    true
+    is_available
+}
+
+/// Returns whether a new UDP flow can have the SNAT port in [`Scratch::translated`], and stores what
+/// [`is_reply_tuple_available`] does. Unless it `may_evict`, the search only remembers the best port to take later.
+#[inline(always)]
+pub fn is_udp_port_available(
+    headers: &Headers,
+    now: u32,
+    may_evict: bool,
+    scratch: &mut Scratch,
+) -> bool {
+    let Some(holder) = find_holder_of_reply_tuple(headers, scratch) else {
+        return true;
+    };
+    let (flow, search) = (Flow::from_entry(holder.entry), &mut scratch.port_search);
+    let rank = rank_port_for_reuse(
+        flow.state,
+        flow.idle_ticks(now, false),
+        search.backend_answers != 0,
+    );
+    if rank > search.best_rank {
+        search.best_rank = rank;
+        search.port_to_try_first = scratch.translated.src_port.get().into();
+    }
+    let has_ended = !holder.entry.is_occupied() | flow.is_expired(now);
+    holder.try_choose_for_eviction((has_ended | may_evict & (rank != 0)).into(), scratch)
+}
+
+/// The flow that has the reply tuple which a new flow wants.
+struct ReplyTupleHolder {
+    /// The flow's entry, which may be locked or free by now.
+    entry: PackedTableEntry,
+    flow_index: u32,
+    reply_index: u32,
+    is_same_client: bool,
+}
+
+/// Stores the reverse of [`Scratch::translated`] in [`Scratch::reply_tuple`], and looks up the flow that has it.
+#[inline(always)]
+fn find_holder_of_reply_tuple(
+    headers: &Headers,
+    scratch: &mut Scratch,
+) -> Option<ReplyTupleHolder> {
+    scratch.reply_tuple = scratch.translated.reversed();
+    scratch.new_flow.flow_index_to_evict = FlowTuples::NO_INDEX;
+    let (found, tuples, reply_index) = follow_reply_entry_to_flow(&scratch.reply_tuple)?;
+    Some(ReplyTupleHolder {
+        entry: found.entry,
+        flow_index: found.index,
+        reply_index,
+        is_same_client: tuples.original.eq_branchless(&headers.tuple),
+    })
+}
+
+impl ReplyTupleHolder {
+    /// Makes the insertion of the new flow evict this one, if it has the same client or `evictable` is 1. Returns whether
+    /// that is so.
+    #[inline(always)]
+    fn try_choose_for_eviction(&self, evictable: u64, scratch: &mut Scratch) -> bool {
+        let PackedTableEntry([word, _]) = self.entry;
+        // An entry that another CPU has locked also counts as in use.
+        let in_use =
+            (1 - evictable) | (1 - (word >> 63)) & (word >> PackedTableEntry::FINGERPRINT_SHIFT);
+        if !self.is_same_client & (in_use & 1 != 0) {
+            return false;
+        }
+        scratch.new_flow.flow_index_to_evict = self.flow_index;
+        scratch.new_flow.reply_index_to_evict = self.reply_index;
+        true
+    }
 }
 
 /// Returns 1 if the flow in `entry` may be evicted under `evict_policy`, and 0 otherwise. The code
@@ -282,10 +345,9 @@ fn is_evictable_branchless(
     let reset =
         (state_bit(FlowState::CLIENT_RST) ^ awaits_repeat) | state_bit(FlowState::BACKEND_RST);
     let closed = state_bit(FlowState::CLIENT_FIN) & state_bit(FlowState::BACKEND_FIN);
-    let replied = state_bit(FlowState::REPLIED);
-    let assured = replied & state_bit(FlowState::CONFIRMED);
-    let active =
-        max_ticks_left_to_evict_unassured_flow(tcp, replied).wrapping_sub(remaining_ticks) >> 63;
+    let assured = state_bit(FlowState::REPLIED) & state_bit(FlowState::CONFIRMED);
+    let left_when_idle = FlowState::NEW.idle_timeout_ticks(true) - SILENT_TICKS;
+    let active = u64::from(left_when_idle).wrapping_sub(remaining_ticks) >> 63;
     // Only bit 0 of each of the following values matters.
     let evict_policy = u64::from(evict_policy);
     let (evict_closed, evict_idle) = (evict_policy | evict_policy >> 1, evict_policy >> 1);
@@ -392,8 +454,12 @@ pub fn remove_reply_entry(permit: WritePermit, reply_index: u32, flow_index: u32
 /// handshake. UDP never waits, because its sender may repeat nothing.
 #[inline(always)]
 pub fn is_insert_paused(headers: &Headers, now: u32) -> bool {
+    are_tables_being_switched(now) && headers.tuple.protocol != Protocol::Udp as u8
+}
+
+#[inline(always)]
+fn are_tables_being_switched(now: u32) -> bool {
     u64::from(now) < read_setting(Setting::InsertsPausedUntil)
-        && headers.tuple.protocol != Protocol::Udp as u8
 }
 
 /// Inserts [`Scratch::new_flow`] into the flow table, and into `REPLIES` if its replies are
@@ -409,6 +475,7 @@ pub fn insert_flow_entry(
     }
     evict_conflicting_flow(permit, scratch);
     let key = table::flow_key(&headers.tuple);
+    let now = scratch.classification.arrival_time_ticks;
     let locked_index = match table::find_entry(&FLOWS, &key) {
         Some(found) => {
             // If a different tuple has the same fingerprint, the new flow cannot be inserted.
@@ -417,9 +484,13 @@ pub fn insert_flow_entry(
             if !is_same_tuple {
                 return Err(Verdict::TupleClash);
             }
-            table::try_lock_entry(permit, &FLOWS, found).then_some(found.index)
+            let is_locked = table::try_lock_entry(permit, &FLOWS, found);
+            if is_locked {
+                eviction::hold_port_if_awaited(permit, found, now);
+            }
+            is_locked.then_some(found.index)
         }
-        None => allocate_flow_entry(permit, &key, scratch.classification.arrival_time_ticks),
+        None => allocate_flow_entry(permit, &key, headers.tuple.protocol, now),
     };
     let flow_index = locked_index.ok_or(Verdict::TableFull)?;
     let tuples = FLOW_TUPLES
@@ -459,6 +530,11 @@ pub fn insert_flow_entry(
         }
         return Err(Verdict::TupleClash);
     }
+    // The programs with the next table do not see this flow at once, but they share the holds.
+    if are_tables_being_switched(now) {
+        let index = flow_index;
+        eviction::hold_port_if_awaited(permit, TableEntrySnapshot { index, entry }, now);
+    }
     if scratch.new_flow.flow.backend != BackendId::PREVIOUS_OWNER {
         let (_, service) =
             FlowOrigin::unpack_origin_and_service_index(scratch.new_flow.service_index);
@@ -474,29 +550,19 @@ pub fn insert_flow_entry(
 
 /// Locks an entry of `FLOWS` for a new key and returns its index. If no entry is free, evicts a flow.
 #[inline(always)]
-fn allocate_flow_entry(permit: WritePermit, key: &HashedTuple, now: u32) -> Option<u32> {
+fn allocate_flow_entry(
+    permit: WritePermit,
+    key: &HashedTuple,
+    protocol: u8,
+    now: u32,
+) -> Option<u32> {
     if let Some(index) = table::find_free_entry(&FLOWS, key) {
         return table::try_lock_entry_if_free(permit, &FLOWS, index).then_some(index);
     }
-    let previous = table::lock_flow_to_evict(permit, key, now)?;
-    count_eviction_if_live(permit, previous, now);
+    let previous = eviction::lock_flow_to_evict(permit, key, protocol, now)?;
+    eviction::count_eviction_if_live(permit, previous, now);
+    eviction::hold_port_if_awaited(permit, previous, now);
     Some(previous.index)
-}
-
-/// Counts an eviction if a newly allocated entry held a flow that had not expired.
-#[inline(always)]
-fn count_eviction_if_live(permit: WritePermit, previous: TableEntrySnapshot, now: u32) {
-    let flow = Flow::from_entry(previous.entry);
-    if previous.entry.is_occupied()
-        && !flow.is_expired(now)
-        && let Some(tuples) = flow_tuples_at(previous.index)
-    {
-        counters::count_flow_eviction(
-            permit,
-            flow.state,
-            tuples.original.protocol == Protocol::Tcp as u8,
-        );
-    }
 }
 
 /// Inserts [`Scratch::reply_tuple`] into `REPLIES` for the flow at `flow_index`. Returns the new

@@ -6,7 +6,8 @@ use lb_common::{
     Backend, BackendId, Flow, FlowState,
     agent_block::REFUSING_SERVICES_LEN,
     avoidance::{Arrival, Evidence, MAX_AVOIDANCE_TICKS, Refusals, TABLE_STATES, TableState},
-    flow::tcp_flag,
+    eviction::BACKEND_ANSWERS_TICKS,
+    flow::{has_expired, tcp_flag},
     retry::{BackendFailures, RecentFailures, Retry, RetryKey, RetryRecord, RetryStage},
     time_wait::PortTrials,
 };
@@ -166,7 +167,19 @@ pub fn record_first_reply(permit: WritePermit, flow: &Flow, tcp_flags: u8, now: 
         if trials.awaits_answer_at(flow.snat_port) && tcp_flags & tcp_flag::SYN != 0 {
             record.port_trials = trials.after_answer(now);
         }
+        // All CPUs read this cache line, so it is written once in a tick.
+        let last_tick = now.wrapping_add(BACKEND_ANSWERS_TICKS);
+        if tcp_flags == 0 && record.answers_until_tick != last_tick {
+            record.answers_until_tick = last_tick;
+        }
     }
+}
+
+/// Returns whether `backend` has answered a datagram shortly before tick `now`.
+#[inline(always)]
+pub fn is_answering(backend: BackendId, now: u32) -> bool {
+    let record = read_failures().and_then(|failures| failures.backends.get(backend.record_index()));
+    record.is_some_and(|record| !has_expired(record.answers_until_tick, now))
 }
 
 /// Ends the avoidance of `backend`, which has accepted a flow.

@@ -2,9 +2,10 @@
 //! replies to their flows.
 
 use lb_common::{
-    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode,
-    NodePortState, Port, Protocol, SlotTable, SnatSource, Tuple,
+    Addr, Backend, BackendId, Flow, FlowOrigin, FlowState, FlowTuples, ForwardingMode, Hook,
+    NodePortState, Port, Protocol, Setting, SlotTable, SnatSource, Tuple, Verdict,
     device::FIRST_EPHEMERAL_PORT,
+    eviction::ANSWER_WAIT_TICKS,
     flow::{self, ns_to_ticks, tcp_flag},
 };
 
@@ -17,16 +18,18 @@ use crate::{
     },
     maps::{
         ARP_DEADLINE, BACKENDS, CPU_STATE, FLOWS, LEAVE_GONE, PREVIOUS_OWNERS, RESET_HOLDS,
-        SERVICES, SNAT_ADDRS,
+        SERVICES, SNAT_ADDRS, read_setting,
     },
     packet::{
+        frame::Context,
         headers::{FragmentKind, Headers},
         view::hide_from_optimiser,
     },
-    permit::WritePermit,
+    permit::{WritePermit, global_function_with_permit},
     support::{
         block, clock, counters,
         scratch::{Scratch, TrackedDirections},
+        workspace::Workspace,
     },
 };
 
@@ -337,6 +340,45 @@ pub fn update_flow_state_and_timeout(
     is_updated
 }
 
+/// Takes back the count of a datagram if `outcome` says that XDP leaves it to TC, which counts it again. `verdict` is the
+/// one that the packet would have had.
+#[inline(always)]
+pub fn uncount_datagram_if_left_to_tc(ctx: Context<'_>, verdict: Verdict, outcome: Verdict) {
+    if ctx.hook == Hook::Xdp
+        && outcome == Verdict::LeftToTc
+        && let Some(permit) = ctx.write_permit()
+    {
+        naru_xdp_uncount_datagram(permit, verdict as u32);
+    }
+}
+
+global_function_with_permit!(
+    fn naru_xdp_uncount_datagram(permit: WritePermit, verdict: u32) -> u32 {
+        let Ok(Workspace { headers, .. }) = Workspace::for_hook(permit, Hook::Xdp) else {
+            return 0;
+        };
+        let is_reply = verdict == Verdict::ReplyNat as u32;
+        let found = match is_reply {
+            _ if headers.is_tcp() => None,
+            true if headers.fragment_kind != FragmentKind::Later => {
+                entry::find_flow_by_reply(&headers.tuple)
+            }
+            false if verdict == Verdict::ForwardNat as u32 => {
+                entry::find_flow_entry(&headers.tuple)
+            }
+            _ => None,
+        };
+        let Some((found, _)) = found else {
+            return 0;
+        };
+        let flow = Flow::from_entry(found.entry);
+        let state = flow.state.before_repeated_datagram(is_reply);
+        (state != flow.state
+            && update_flow_state_and_timeout(permit, found, state, false, flow_clock_now()))
+        .into()
+    }
+);
+
 /// Returns the forwarding mode of a flow. A flow that was created with NAT keeps using `nat` even
 /// if its backend's mode is `dsr`.
 #[inline(always)]
@@ -491,6 +533,7 @@ pub fn prepare_nat_flow(
         // UDP has no TIME_WAIT, and its ports should stay hard to guess (RFC 6056).
         snat::prefer_least_recently_used_port(headers, backend.id, &mut scratch.port_search);
     }
+    scratch.port_search.backend_answers = failures::is_answering(backend.id, now).into();
     let scratch = scratch.with_compiler_barrier();
     scratch.translated.src_port = Port::new(scratch.port_search.port_to_try_first as u16);
     entry::prefetch_for_flow_insertion(&headers.tuple, scratch);
@@ -534,11 +577,33 @@ fn init_new_flow(
     now: u32,
     scratch: &mut Scratch,
 ) {
-    let state =
-        state_after_client_packet(FlowState::default(), headers.tcp_flags, replies_untracked);
+    let state = match replies_untracked {
+        true => FlowState::NEW.after_client_packet_of_one_way_flow(headers.tcp_flags),
+        false => FlowState::of_first_packet(headers.tcp_flags),
+    };
     scratch.new_flow.flow = Flow::new(backend.id, now, state, headers.is_tcp());
     let is_mid_connection = headers.is_tcp() & !headers.is_initial_syn();
     scratch.new_flow.flow.state.0 |= u8::from(is_mid_connection) * FlowState::INFERRED.0;
+}
+
+/// Returns whether answers to the UDP flows of a VIP's previous owner may still arrive at tick `now`.
+#[inline(always)]
+pub fn follows_takeover(now: u32) -> bool {
+    !flow::has_expired(read_setting(Setting::TakeoverEnd) as u32, now)
+}
+
+/// Returns whether a datagram flow may be left from an earlier time in which this node had its VIP. The owner in between
+/// got no replica of it, and may have sent a query from the same port.
+#[inline(always)]
+fn may_have_lost_port_to_previous_owner(flow: &Flow, tuples: &FlowTuples, now: u32) -> bool {
+    follows_takeover(now)
+        && !flow.state.is_assured(false)
+            & (flow.idle_ticks(now, false) > ANSWER_WAIT_TICKS)
+            & (tuples
+                .translated
+                .src
+                .nonzero_if_different(&tuples.original.dst)
+                == 0)
 }
 
 /// Looks up and refreshes the flow of a backend's reply, and stores the tuple after reverse NAT in
@@ -565,6 +630,8 @@ pub fn refresh_flow_of_reply(
     let flags = headers.tcp_flags;
     let is_refresh_due =
         !reply_entry.was_timeout_recently_refreshed(now) || tcp_flag::changes_tcp_state(flags);
+    // The fragments of one datagram must not count as several replies.
+    let is_refresh_due = is_refresh_due & (headers.fragment_kind != FragmentKind::Later);
     if is_refresh_due && let Some(permit) = headers.write_permit() {
         let (found, tuples) = entry::find_flow_by_reply(&headers.tuple)?;
         let flow = Flow::from_entry(found.entry);
@@ -575,6 +642,9 @@ pub fn refresh_flow_of_reply(
         let expired_without_nat = flow.is_expired(now) && !flow.state.contains(FlowState::NAT);
         if has_syn && (flow.state.backend_may_reuse_tuple() || expired_without_nat) {
             entry::remove_reply_entry(permit, tuples.reply_entry_index, found.index);
+            return None;
+        }
+        if !headers.is_tcp() && may_have_lost_port_to_previous_owner(&flow, tuples, now) {
             return None;
         }
         let state = flow.state.after_backend_packet(flags);

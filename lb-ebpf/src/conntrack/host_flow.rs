@@ -12,7 +12,7 @@
 
 use lb_common::{
     AddressRoles, Flow, FlowState, Frontend, Hook, HostStackConnection, Port, Tuple, Verdict,
-    config::DEFAULT_SNAT_PORTS, flow::tcp_flag,
+    config::DEFAULT_SNAT_PORTS, eviction::awaits_answer, flow::tcp_flag,
 };
 
 use crate::{
@@ -125,36 +125,27 @@ pub fn track_outbound_host_packet(
     }
     scratch.classification.arrival_time_ticks = now;
     let (flags, is_tcp) = (headers.tcp_flags, headers.is_tcp());
-    let found = lookup_outbound_host_flow(tuple, now, scratch);
-    let needs_nothing = match &found {
-        Some(found) => {
-            found.flow == found.flow.after_outbound_packet(flags, is_tcp, now)
-                && scratch.translated.src_port == tuple.src_port
-        }
-        None => is_tcp,
-    };
-    let is_cached = needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, flags);
-    host_cache::update_pass_through_cache(
-        permit,
-        &tuple.reversed(),
-        now,
-        is_cached.then_some(PassThroughDirection::Outbound),
-    );
-    match found {
+    match lookup_outbound_host_flow(tuple, now, scratch) {
         // A SYN must reserve its port again, because a `nat` flow may have taken it in the
         // meantime.
         Some(_) if headers.is_initial_syn() => remove_host_flow(permit, &scratch.reply_tuple, now),
         Some(found) => {
-            found
+            let has_changed = found
                 .replace_if_unchanged(permit, found.flow.after_outbound_packet(flags, is_tcp, now));
-            return match scratch.translated.src_port == tuple.src_port {
+            let keeps_port = scratch.translated.src_port == tuple.src_port;
+            cache_outbound_packet_if(permit, headers, now, keeps_port & !has_changed);
+            return match keeps_port {
                 true => HostPortTranslation::Unchanged,
                 false => HostPortTranslation::Translated,
             };
         }
-        None if is_tcp && flags & tcp_flag::SYN == 0 => return HostPortTranslation::Unchanged,
+        None if is_tcp && flags & tcp_flag::SYN == 0 => {
+            cache_outbound_packet_if(permit, headers, now, true);
+            return HostPortTranslation::Unchanged;
+        }
         None => scratch.translated.src_port = tuple.src_port,
     }
+    cache_outbound_packet_if(permit, headers, now, false);
     if !headers.is_initial_syn() {
         let source = Frontend::new(tuple.src, tuple.src_port, tuple.protocol);
         // SAFETY: the value is not read.
@@ -174,7 +165,24 @@ pub fn track_outbound_host_packet(
         .start_search(tuple, first, last - first + 1);
     scratch.port_search.port_to_try_first = scratch.translated.src_port.get().into();
     scratch.port_search.backend_is_local = 0;
+    // The host's packet does not say which backend it is for.
+    scratch.port_search.backend_answers = 1;
+    scratch.port_search.is_for_host = 1;
     HostPortTranslation::NeedsPort
+}
+
+/// Lets the next outgoing packets of a connection skip the lookups if this one `needs_nothing`, and otherwise stops that.
+#[inline(always)]
+fn cache_outbound_packet_if(permit: WritePermit, headers: &Headers, now: u32, needs_nothing: bool) {
+    let tuple = &headers.tuple;
+    let is_cached =
+        needs_nothing && host_cache::is_cacheable_packet(tuple.protocol, headers.tcp_flags);
+    host_cache::update_pass_through_cache(
+        permit,
+        &tuple.reversed(),
+        now,
+        is_cached.then_some(PassThroughDirection::Outbound),
+    );
 }
 
 /// Tracks a connection to a service address that the host stack (usually kube-proxy) serves instead
@@ -203,7 +211,7 @@ fn track_connection_served_by_host(
 
 #[inline(always)]
 fn insert_host_flow(permit: WritePermit, headers: &Headers, now: u32, scratch: &Scratch) {
-    let state = FlowState::NEW.after_client_packet(headers.tcp_flags);
+    let state = FlowState::of_first_packet(headers.tcp_flags);
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(permit, &scratch.reply_tuple, &flow, 0);
@@ -251,9 +259,10 @@ pub fn try_evict_host_flow(
         return true;
     };
     let state = found.flow.state();
-    let assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
+    let is_needed = state.is_assured(headers.is_tcp())
+        || !headers.is_tcp() && awaits_answer(state, found.flow.idle_ticks(now, false), true);
     let evicts = state.is_closed() && evict_policy >= EvictPolicy::Closed as u32
-        || !assured && evict_policy >= EvictPolicy::Unassured as u32;
+        || !is_needed && evict_policy >= EvictPolicy::Unassured as u32;
     if evicts && let Some(permit) = headers.write_permit() {
         remove_host_flow(permit, inbound, now);
     }

@@ -2,6 +2,7 @@
 
 pub mod attempts;
 pub mod entry;
+pub mod eviction;
 pub mod failures;
 pub mod flow;
 pub mod fragment;

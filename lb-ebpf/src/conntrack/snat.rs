@@ -3,12 +3,12 @@
 //! The search state is in [`Scratch::port_search`]. Each attempt is a call to a global BPF
 //! function, so that the verifier checks its code only once.
 
-use lb_common::{BackendId, Port, Protocol};
+use lb_common::{BackendId, Port, Protocol, SnatSource, eviction::HOST_PORT_INTERVAL};
 
 use crate::{
     conntrack::{
         entry::{self, EvictPolicy},
-        host_flow, pod_ip, table,
+        eviction, host_flow, pod_ip, table,
     },
     maps::PORT_CURSORS,
     packet::headers::Headers,
@@ -30,15 +30,14 @@ pub const MAX_PORT_ATTEMPTS: u32 = 96;
 const CLOSED_PORTS_TRIED_BEFORE_EVICTING: u32 = 3;
 /// Number of initial SNAT port attempts, which look for an unused port. Later attempts may also take
 /// the port of a closed flow, although the backend's socket may be in TIME_WAIT, or the port of an idle
-/// flow that is not assured (confirmed in both directions).
+/// flow that is not assured (confirmed in both directions). A UDP flow then takes the best port that it has seen.
 const PORT_ATTEMPTS_BEFORE_EVICTING: u32 = 18;
 /// Number of failed SNAT port attempts after which a port may be taken even from an active flow
 /// that is not assured (confirmed in both directions). In a SYN flood, all flows are of that kind.
 const PORT_ATTEMPTS_BEFORE_EVICTING_ACTIVE: u32 = 23;
-/// Number of ports tried below the ephemeral range when a client's source port must be replaced. After
-/// that, the search continues among the ephemeral ports. They come last because the client's own
-/// sockets may want them.
-const ATTEMPTS_BEFORE_EPHEMERAL_PORTS: u32 = MAX_PORT_ATTEMPTS / 2;
+/// Number of ports tried before a search overflows into the next range. When a client's source port must be replaced,
+/// those are the ephemeral ports, which the client's own sockets may want.
+const ATTEMPTS_BEFORE_OVERFLOW: u32 = MAX_PORT_ATTEMPTS / 2;
 
 /// Makes the search for a free SNAT port start at the port that was least recently allocated for this
 /// backend, because its TIME_WAIT ends first.
@@ -72,7 +71,7 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     let evicts_closed = attempt == CLOSED_PORTS_TRIED_BEFORE_EVICTING
         && scratch.port_search.closed_flow_collision_count == CLOSED_PORTS_TRIED_BEFORE_EVICTING
         && scratch.port_search.port_count >= PORT_ATTEMPTS_BEFORE_EVICTING;
-    let overflows = u32::from(attempt == ATTEMPTS_BEFORE_EPHEMERAL_PORTS)
+    let overflows = u32::from(attempt == ATTEMPTS_BEFORE_OVERFLOW)
         * scratch.port_search.may_overflow_to_next_port_range;
     scratch.port_search.first_port += overflows * scratch.port_search.port_count;
     scratch.translated.src_port = if is_sctp {
@@ -82,6 +81,9 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
     } else {
         scratch.port_search.next_port()
     };
+    if headers.tuple.protocol == Protocol::Udp as u8 {
+        return try_udp_port(headers, attempt, scratch.with_compiler_barrier());
+    }
     let evict_policy = if evicts_closed && !is_sctp {
         EvictPolicy::Closed
     } else if attempt < PORT_ATTEMPTS_BEFORE_EVICTING || is_sctp {
@@ -92,8 +94,40 @@ pub fn try_snat_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> 
         EvictPolicy::Unassured
     } as u32;
     entry::is_reply_tuple_available(headers, now, evict_policy, scratch)
-        && match scratch.port_search.backend_is_local {
-            0 => host_flow::try_evict_host_flow(headers, &scratch.reply_tuple, now, evict_policy),
-            _ => !pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now),
+        && try_take_port_from_host(headers, evict_policy, scratch)
+}
+
+/// Returns whether a UDP flow can have the port in [`Scratch::translated`]. A search for the host may change that port.
+#[inline(always)]
+fn try_udp_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool {
+    let (search, port) = (&scratch.port_search, scratch.translated.src_port.get());
+    if search.is_for_host == 0 {
+        let has_whole_range = search.port_count > SnatSource::FIRST_VIP_PORT.into();
+        if has_whole_range && port % HOST_PORT_INTERVAL == 0 {
+            return false;
         }
+    } else if attempt >= ATTEMPTS_BEFORE_OVERFLOW {
+        scratch.translated.src_port = Port::new(port - port % HOST_PORT_INTERVAL);
+    }
+    let scratch = scratch.with_compiler_barrier();
+    let (now, may_evict) = (
+        scratch.classification.arrival_time_ticks,
+        attempt >= PORT_ATTEMPTS_BEFORE_EVICTING,
+    );
+    let evict_policy =
+        u32::from(attempt >= PORT_ATTEMPTS_BEFORE_EVICTING_ACTIVE) * EvictPolicy::Unassured as u32;
+    entry::is_udp_port_available(headers, now, may_evict, scratch)
+        && !eviction::is_port_held(&scratch.with_compiler_barrier().reply_tuple, now)
+        && try_take_port_from_host(headers, evict_policy, scratch.with_compiler_barrier())
+}
+
+/// Returns whether [`Scratch::reply_tuple`] is free of connections that are not flows: the host's own, and those to a
+/// local backend's own address.
+#[inline(always)]
+fn try_take_port_from_host(headers: &Headers, evict_policy: u32, scratch: &Scratch) -> bool {
+    let now = scratch.classification.arrival_time_ticks;
+    match scratch.port_search.backend_is_local {
+        0 => host_flow::try_evict_host_flow(headers, &scratch.reply_tuple, now, evict_policy),
+        _ => !pod_ip::has_live_direct_pod_connection(&scratch.reply_tuple, now),
+    }
 }

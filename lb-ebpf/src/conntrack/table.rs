@@ -10,25 +10,16 @@
 //! sides of every branch.
 
 use lb_common::{
-    FlowState, PackedTableEntry, ReverseNatData, Setting, Tuple,
-    flow::{MAX_TIMEOUT_BITS, is_active_branchless, ticks_left},
+    FlowState, PackedTableEntry, ReverseNatData, Tuple,
     flow_table::{BucketLayout, HashedTuple, WAYS, reply_bucket_count},
 };
 
 use crate::{
-    maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER, read_setting},
+    maps::{BUCKETS, BucketTable, FLOWS, HASH_SECRET, WEAK_ORDER},
     packet::view::hide_from_optimiser,
     permit::{Guarded, WritePermit},
     support::atomic::{self, compare_and_swap},
 };
-
-/// The eviction cost of an entry that must not be evicted.
-const COST_NOT_EVICTABLE: u64 = 1 << 40;
-/// The highest eviction cost that a table accepts while it can still grow: that of a new half-open or closed
-/// flow, with a tick for a lagging clock.
-const MAX_COST_BEFORE_GROWTH: u64 = FlowState::NEW.idle_timeout_ticks(true) as u64 + 2;
-/// Number of bits needed to identify one entry among the two candidate buckets.
-const CANDIDATE_BITS: u32 = 4;
 
 /// The index of a hash table entry, and a snapshot of its contents.
 #[derive(Clone, Copy)]
@@ -185,44 +176,10 @@ pub fn try_lock_entry_if_free<B: BucketLayout>(
     try_lock_entry(permit, table, TableEntrySnapshot { index, entry })
 }
 
-/// Locks the entry of the flow that is closest to expiry in the buckets of `key`, and returns its
-/// previous contents. An active established flow is never chosen.
-///
-/// Among flows that expire in the same tick, the choice is arbitrary. Always evicting the newest could
-/// hit a real client whose reply is about to arrive.
-#[inline(always)]
-pub fn lock_flow_to_evict(
-    permit: WritePermit,
-    key: &HashedTuple,
-    now: u32,
-) -> Option<TableEntrySnapshot> {
-    let start_way = start_position_in_bucket(key);
-    let first = find_cheapest_flow_to_evict(key.first_bucket, start_way, now)?;
-    let second = find_cheapest_flow_to_evict(key.second_bucket, start_way, now)? | u64::from(WAYS);
-    let cheapest = branchless_min(first, second);
-    let (cost, candidate) = (cheapest >> CANDIDATE_BITS, cheapest as u32 & (2 * WAYS - 1));
-    if cost >= COST_NOT_EVICTABLE
-        || cost > MAX_COST_BEFORE_GROWTH && read_setting(Setting::FlowTableMayGrow) != 0
-    {
-        return None;
-    }
-    let second_bucket_mask =
-        0_u32.wrapping_sub(hide_from_optimiser(u64::from(candidate / WAYS)) as u32);
-    let bucket = key.first_bucket ^ (key.first_bucket ^ key.second_bucket) & second_bucket_mask;
-    let index = bucket.wrapping_mul(WAYS) + candidate.wrapping_add(start_way) % WAYS;
-    let found = TableEntrySnapshot {
-        index,
-        entry: read_entry(&FLOWS, index)?,
-    };
-    // Another CPU may have changed the entry in the meantime.
-    let is_still_cheapest = eviction_cost(found.entry, now) <= cost;
-    (is_still_cheapest && try_lock_entry(permit, &FLOWS, found)).then_some(found)
-}
-
 /// Returns the position within a hash bucket at which a search for an entry to hold `key` starts. If
 /// several entries have the same eviction cost, the first one from this position is chosen.
 #[inline(always)]
-const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
+pub const fn start_position_in_bucket(key: &HashedTuple) -> u32 {
     (key.fingerprint >> PackedTableEntry::FINGERPRINT_SHIFT) as u32
 }
 
@@ -244,25 +201,6 @@ pub fn try_lock_entry<B: BucketLayout>(
     entry_word_ptrs(table, found.index).is_some_and(|[first, _]| {
         compare_and_swap(permit, first, found.entry.0[0], PackedTableEntry::BUSY)
     })
-}
-
-/// Computes an eviction cost that grows with the flow's remaining lifetime, so that the flow
-/// closest to expiry is evicted first. An active established flow is not evictable.
-#[inline(always)]
-fn eviction_cost(entry: PackedTableEntry, now: u32) -> u64 {
-    let PackedTableEntry([first_word, second_word]) = entry;
-    let occupied_mask = 0_u64.wrapping_sub(hide_from_optimiser(first_word >> 63));
-    let remaining_ticks = ticks_left((second_word >> 40) as u32, now);
-    // 1 if any of the seven upper bits is set, which means that the flow has expired.
-    let expired = hide_from_optimiser((u64::from(remaining_ticks >> MAX_TIMEOUT_BITS) + 127) >> 7);
-    let expired_mask = 0_u32.wrapping_sub(expired as u32);
-    let busy =
-        !occupied_mask & hide_from_optimiser(first_word >> PackedTableEntry::FINGERPRINT_SHIFT & 1);
-    let remaining_ticks = remaining_ticks & !expired_mask;
-    let state = FlowState(first_word as u8);
-    let active = occupied_mask & is_active_branchless(state, remaining_ticks, hide_from_optimiser);
-    (occupied_mask & (1 + u64::from(remaining_ticks)))
-        + hide_from_optimiser(busy | active) * COST_NOT_EVICTABLE
 }
 
 /// Writes the contents of a locked entry, which unlocks it and makes it visible to other CPUs.
@@ -486,27 +424,9 @@ const fn count_bits(mask: u8) -> u64 {
         >> 28
 }
 
-/// Finds the flow with the lowest eviction cost in a bucket. Returns the cost in bits 4 and up, and
-/// the entry's position relative to `start_way` in bits 0–2.
-#[inline(always)]
-fn find_cheapest_flow_to_evict(bucket: u32, start_way: u32, now: u32) -> Option<u64> {
-    let entries: *const PackedTableEntry = FLOWS.get_ptr(bucket)?.cast();
-    let mut cheapest = u64::MAX >> 1;
-    for way in 0..WAYS {
-        // SAFETY: the entry is within the bucket. The caller reads its choice again.
-        let entry = unsafe { entries.add(way as usize).read() };
-        let position = way.wrapping_sub(start_way) % WAYS;
-        cheapest = branchless_min(
-            cheapest,
-            eviction_cost(entry, now) << CANDIDATE_BITS | u64::from(position),
-        );
-    }
-    Some(cheapest)
-}
-
 /// Returns the minimum of two numbers below 2⁶³ without branching.
 #[inline(always)]
-fn branchless_min(a: u64, b: u64) -> u64 {
+pub fn branchless_min(a: u64, b: u64) -> u64 {
     let difference = b.wrapping_sub(a);
     let b_is_less_mask = 0_u64.wrapping_sub(hide_from_optimiser(difference >> 63));
     a.wrapping_add(difference & b_is_less_mask)

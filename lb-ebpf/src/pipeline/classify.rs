@@ -101,7 +101,11 @@ pub fn classify_ingress(
                     service,
                     backend,
                 );
-                return plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
+                let plan = plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
+                if let Err(outcome) = plan {
+                    flow::uncount_datagram_if_left_to_tc(ctx, Verdict::ReplyNat, outcome);
+                }
+                return plan;
             }
             if usage.contains(AddressRoles::VIP) {
                 let frontend = &mut Frontend::new(

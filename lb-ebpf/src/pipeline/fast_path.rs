@@ -368,9 +368,10 @@ fn choose_backend_by_flow_entry(
     {
         return None;
     }
-    let state =
-        flow::state_after_client_packet(flow.state, packet.tcp_flags, mode == ForwardingMode::Dsr);
-    if state != flow.state {
+    let (state, is_one_way) = (flow.state, mode == ForwardingMode::Dsr);
+    if !state.is_settled()
+        && flow::state_after_client_packet(state, packet.tcp_flags, is_one_way) != state
+    {
         return None;
     }
     flow::update_flow_state_and_timeout(permit, found, state, packet.is_tcp(), now);
@@ -404,13 +405,34 @@ fn reverse_nat_remote_backend_reply(
     if origin != FlowOrigin::External {
         return None;
     }
+    let scratch = &mut Workspace::for_hook(permit, ctx.hook).ok()?.scratch;
+    let reply = reply_entry.rev_nat_data;
+    scratch.translated = reply.client_tuple.reversed();
+    scratch.route_dst = scratch.translated.dst;
+    // If the destination is already the client's address, the flow does not use SNAT.
+    if scratch
+        .translated
+        .dst
+        .nonzero_if_different(&packet.tuple.dst)
+        == 0
+    {
+        return None;
+    }
+    // The route comes before the flow's state, because the slow path would count a datagram again.
+    let hop = next_hop_cache::resolve_client_next_hop(permit, ctx, packet, scratch)?;
+    let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
+    let (service, backend) = (reply.service_index, reply.backend);
+    if !reply_entry.is_unchanged_since_lookup() {
+        return None;
+    }
     let now = flow::flow_clock_now();
     if !reply_entry.was_timeout_recently_refreshed(now) || packet.changes_tcp_state() {
         let (found, _) = entry::find_flow_by_reply(&packet.tuple)?;
         let flow = Flow::from_entry(found.entry);
         let state = flow.state.after_backend_packet(packet.tcp_flags);
-        // The slow path intercepts refusals, and settles a race with another CPU.
+        // The slow path intercepts refusals, checks datagrams after a takeover, and settles a race with another CPU.
         if flow.is_expired(now)
+            || !packet.is_tcp() && flow::follows_takeover(now)
             || !flow.state.contains(FlowState::NAT)
             || state.contains(FlowState::BACKEND_RST)
             || !flow::update_flow_state_and_timeout(permit, found, state, packet.is_tcp(), now)
@@ -420,23 +442,7 @@ fn reverse_nat_remote_backend_reply(
         reply_entry.record_timeout_refresh(permit, now, state, packet.is_tcp());
         failures::record_first_reply(permit, &flow, packet.tcp_flags, now);
     }
-    let scratch = &mut Workspace::for_hook(permit, ctx.hook).ok()?.scratch;
-    let reply = reply_entry.rev_nat_data;
-    scratch.translated = reply.client_tuple.reversed();
-    scratch.route_dst = scratch.translated.dst;
-    let (service, backend) = (reply.service_index, reply.backend);
-    // If the destination is already the client's address, the flow does not use SNAT.
-    if !reply_entry.is_unchanged_since_lookup()
-        || scratch
-            .translated
-            .dst
-            .nonzero_if_different(&packet.tuple.dst)
-            == 0
-    {
-        return None;
-    }
-    let hop = next_hop_cache::resolve_client_next_hop(permit, ctx, packet, scratch)?;
-    let action = rewrite_and_send(permit, ctx, packet, hop, own_mac)?;
+    let action = rewrite_and_send(permit, ctx, packet, hop, egress_mac)?;
     let bytes = packet.ip_packet_end_offset as u64;
     counters::count_verdict(permit, ctx.hook, Verdict::ReplyNat, bytes);
     counters::count_packet_to_client(permit, service, backend, bytes);
@@ -536,7 +542,13 @@ fn forward_by_nat(
     if packed_mac_has_dsr_prefix(read_mac(ctx.view, 6)?) {
         return None;
     }
-    rewrite_and_send(permit, ctx, packet, hop, own_mac)
+    rewrite_and_send(
+        permit,
+        ctx,
+        packet,
+        hop,
+        read_egress_mac(ctx, hop, own_mac)?,
+    )
 }
 
 /// Rewrites the packet to `Scratch::translated`, decrements its TTL and sends it to `hop`.
@@ -546,9 +558,8 @@ fn rewrite_and_send(
     ctx: Context<'_>,
     packet: &FastPathPacket,
     hop: NextHop,
-    own_mac: u64,
+    egress_mac: u64,
 ) -> Option<u32> {
-    let egress_mac = read_egress_mac(ctx, hop, own_mac)?;
     if ctx.can_rewrite_in_place() {
         let translated = &Workspace::for_hook(permit, ctx.hook)
             .ok()?

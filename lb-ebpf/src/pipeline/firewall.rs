@@ -50,6 +50,13 @@ pub fn ask_firewall<F: Frame>(
     {
         return Err(Verdict::SynFlood);
     }
+    // A held copy has had its question already.
+    if headers.is_tcp()
+        && !ctx.has_tc_index_flag(TcIndexFlag::Question)
+        && syn_flood::must_drop_syn_of_refused_source(permit, ctx, l4, tuple, now)
+    {
+        return Err(Verdict::FirewallDenied);
+    }
     if F::HOOK == Hook::Xdp {
         return Err(Verdict::LeftToTc);
     }
@@ -71,9 +78,8 @@ pub fn ask_firewall<F: Frame>(
         Admission::Forward if is_held_copy || headers.is_tcp() => return Ok(()),
         Admission::Clash => return Err(Verdict::TupleClash),
         Admission::Refuse => {
-            // A flood of banned SYNs thus starts the flood defence, whose drops are cheaper than questions.
             if headers.is_tcp() {
-                syn_flood::count_half_open_flow(permit, service, now);
+                syn_flood::count_refused_syn(permit, tuple, now);
             }
             return Err(Verdict::FirewallDenied);
         }

@@ -3,7 +3,7 @@
 use lb_common::Verdict;
 
 use crate::{
-    conntrack::fragment,
+    conntrack::{flow, fragment},
     packet::{
         frame::Context,
         headers::{Headers, PayloadKind},
@@ -68,7 +68,11 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         }
     }
     if plan.next_step.needs_next_hop() {
-        plan = stage::resolve_next_hop(ctx, plan)?;
+        let resolved = stage::resolve_next_hop(ctx, plan);
+        if let Err(outcome) = resolved {
+            flow::uncount_datagram_if_left_to_tc(ctx, plan.verdict, outcome);
+        }
+        plan = resolved?;
     }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
     let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;

@@ -2,8 +2,8 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, ForwardingMode, FrontendMapValue, Hook, NodePortState,
-    Slot, SlotTable, SnatSource, Tuple, Verdict, avoidance::Exclusion, config::MAX_SERVICES,
-    device::DeviceFlags, service::dsr_lookup_table_index,
+    Protocol, Slot, SlotTable, SnatSource, Tuple, Verdict, avoidance::Exclusion,
+    config::MAX_SERVICES, device::DeviceFlags, service::dsr_lookup_table_index,
 };
 
 use crate::{
@@ -563,6 +563,8 @@ pub fn new_nat_or_dsr_flow(
             arrival_time_ticks,
             scratch,
         );
+        scratch.port_search.may_overflow_to_next_port_range =
+            source.is_lower_half_of_vip_ports().into();
         ForwardingMode::Nat
     };
     Ok(plan_forward_to_backend(backend, mode as u32, scratch))
@@ -702,7 +704,12 @@ pub fn select_snat_source(
         let roles = scratch.classification.dst_address_roles;
         if roles.contains(AddressRoles::VIP_SNAT) && !scratch.classification.is_from_side_network()
         {
-            return Ok(SnatSource::from_vip(headers.tuple.dst));
+            let follows_takeover =
+                flow::follows_takeover(scratch.classification.arrival_time_ticks);
+            return Ok(match headers.tuple.protocol == Protocol::Udp as u8 {
+                true => SnatSource::for_udp_from_vip(headers.tuple.dst, follows_takeover),
+                false => SnatSource::from_vip(headers.tuple.dst),
+            });
         }
         if let Some(addr) = backend.own_snat_addr() {
             return Ok(SnatSource {

@@ -181,7 +181,8 @@ pub struct SnatPortSearch {
     pub first_port: u32,
     /// Number of ports in the range, or 0 if the flow needs no port allocation.
     pub port_count: u32,
-    /// The port that is tried first. It need not be in the range.
+    /// The port that is tried first, and again when the search begins to evict. It need not be in the range. A search
+    /// for UDP replaces it by the port whose flow has `best_rank`.
     pub port_to_try_first: u32,
     /// The current position of the search, as an offset from the first port of the range.
     pub offset_in_port_range: u32,
@@ -191,6 +192,12 @@ pub struct SnatPortSearch {
     pub offset_at_end_of_cycle: u32,
     /// Number of ports tried so far that a closed TCP connection holds.
     pub closed_flow_collision_count: u32,
+    /// The highest [`lb_common::eviction::rank_port_for_reuse`] among the UDP flows on the ports tried so far.
+    pub best_rank: u32,
+    /// 1 if the unanswered UDP flows on the ports count as waiting.
+    pub backend_answers: u32,
+    /// 1 if the search is for one of the host's own connections.
+    pub is_for_host: u32,
     /// 1 if the search may continue in the range of the same size directly above, when it finds no free
     /// port in its own range.
     pub may_overflow_to_next_port_range: u32,
@@ -259,10 +266,10 @@ impl SnatPortSearch {
         let hash = hash::tuple_hash(tuple, SEED.load());
         self.first_port = first.into();
         self.port_count = count.into();
-        (
-            self.closed_flow_collision_count,
-            self.may_overflow_to_next_port_range,
-        ) = (0, 0);
+        self.closed_flow_collision_count = 0;
+        self.may_overflow_to_next_port_range = 0;
+        self.best_rank = 0;
+        self.is_for_host = 0;
         self.offset_in_port_range = hash::reduce_to_range(hash, self.port_count);
         self.offset_at_end_of_cycle = self.offset_in_port_range;
         self.port_to_try_first = self.first_port + self.offset_in_port_range;

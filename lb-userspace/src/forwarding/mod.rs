@@ -185,7 +185,7 @@ impl LocalNode {
                 .on_tick(&self.applied.bpf_map_contents, datapath)
             | Outdated::MAPS.when(self.backend_health.release_returning_endpoints())
             | Outdated::MAPS.when(self.have_wildcards_new_listeners())
-            | Outdated::MAPS.when(self.applied.force_recompile_if_shortage_retry_due())
+            | Outdated::MAPS.when(self.applied.force_recompile_if_shortage_retry_due(datapath))
             | Outdated::MAPS.when(self.slow_starts.is_step_due(Instant::now()))
     }
 

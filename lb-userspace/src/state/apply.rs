@@ -7,8 +7,8 @@ use std::{
 };
 
 use lb_common::{Addr, AddressRoles};
-use lb_compile::image::{MapEntryShortage, MapImage};
-use lb_datapath::{Datapath, DatapathError, heap};
+use lb_compile::image::{LiveMapState, MapEntryShortage, MapImage, MapLimits};
+use lb_datapath::{Datapath, DatapathError, MapWriteCounts, heap};
 use lb_findings::{Finding, FindingId};
 use lb_model::{DesiredState, NodeFacts};
 
@@ -35,6 +35,8 @@ pub(crate) struct AppliedState {
     /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
     /// grows from then on.
     map_entry_shortage_began_at: Instant,
+    /// The capacities to which `bpf_map_contents` keeps, and the reason if a map cannot grow.
+    map_limits: (MapLimits, Option<String>),
     /// The time at which this agent last applied a configuration to the maps.
     pub(crate) applied_at: Option<Instant>,
     /// The time at which the BPF map contents were last computed. Cleared once the heap memory that
@@ -57,6 +59,7 @@ impl AppliedState {
             node_facts: None,
             compile_cache: lb_compile::CompileCache::default(),
             map_entry_shortage_began_at: Instant::now(),
+            map_limits: (MapLimits::default(), None),
             applied_at: None,
             heap_trim_pending_since: None,
         }
@@ -94,24 +97,18 @@ impl AppliedState {
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.heap_trim_pending_since = Some(Instant::now());
-        let (in_use, cache) = (
-            datapath.services.snapshot_live_map_state(),
-            &mut self.compile_cache,
-        );
-        // Take the previous facts: if applying fails, the maps match neither the old nor the new
-        // inputs.
-        let image = match self.node_facts.take() {
-            Some(previous_facts) => lb_compile::compile_incremental(
-                ((&self.desired, &previous_facts), &self.bpf_map_contents),
-                (&effective_desired, &node_facts),
-                &in_use,
-                cache,
-            )?,
-            None => {
-                lb_compile::compile_with_cache(&effective_desired, &node_facts, &in_use, cache)?
+        let (image, applied) = loop {
+            let limits = datapath.read_map_limits();
+            match self.compile_and_write(&effective_desired, &node_facts, datapath) {
+                // A map has just failed to grow, so the next image leaves out what does not fit.
+                Err(_) if datapath.read_map_limits() != limits => {}
+                result => break result?,
             }
         };
-        let applied = datapath.apply(&image)?;
+        self.map_limits = (
+            datapath.read_map_limits(),
+            datapath.explain_map_limits().map(str::to_owned),
+        );
         if applied.total() > 0 {
             if let Some(changes) =
                 super::change_log::describe_changes(&self.desired, &effective_desired)
@@ -139,6 +136,32 @@ impl AppliedState {
         Ok(())
     }
 
+    fn compile_and_write(
+        &mut self,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<(MapImage, MapWriteCounts)> {
+        let in_use = LiveMapState {
+            limits: datapath.read_map_limits(),
+            ..datapath.services.snapshot_live_map_state()
+        };
+        let cache = &mut self.compile_cache;
+        // Take the previous facts: if applying fails, the maps match neither the old nor the new
+        // inputs.
+        let image = match self.node_facts.take() {
+            Some(previous_facts) => lb_compile::compile_incremental(
+                ((&self.desired, &previous_facts), &self.bpf_map_contents),
+                (effective_desired, node_facts),
+                &in_use,
+                cache,
+            )?,
+            None => lb_compile::compile_with_cache(effective_desired, node_facts, &in_use, cache)?,
+        };
+        let applied = datapath.apply(&image)?;
+        Ok((image, applied))
+    }
+
     /// Returns a finding for each kind of map entry that has run out, with the first service that did
     /// not get all it needs.
     pub(crate) fn list_findings(&self) -> Vec<Finding> {
@@ -149,6 +172,12 @@ impl AppliedState {
             let message = match services.len() - 1 {
                 0 => format!("{}: {}", name.label(), shortage.describe()),
                 more => format!("{} and {more} more: {}", name.label(), shortage.describe()),
+            };
+            let message = match &self.map_limits {
+                (_, Some(reason)) if *shortage == MapEntryShortage::Growth => {
+                    format!("{message}: {reason}")
+                }
+                _ => message,
             };
             let finding = Finding::from_error(FindingId::MapsFull, name, message);
             Some(finding.demote_unless(*shortage != MapEntryShortage::TableSize))
@@ -193,13 +222,14 @@ impl AppliedState {
     }
 
     /// Forces the next reconcile to recompute the BPF maps in full if services that lack map
-    /// entries are due for another attempt. Returns whether it did so.
-    pub(crate) fn force_recompile_if_shortage_retry_due(&mut self) -> bool {
+    /// entries are due for another attempt, as they are once a map has grown. Returns whether it did so.
+    pub(crate) fn force_recompile_if_shortage_retry_due(&mut self, datapath: &Datapath) -> bool {
+        let (limits, _) = self.map_limits;
         let is_due = self.applied_at.is_some_and(|applied_at| {
             let delay = applied_at.duration_since(self.map_entry_shortage_began_at);
             applied_at.elapsed() > delay.clamp(MIN_SHORTAGE_RETRY_DELAY, MAX_SHORTAGE_RETRY_DELAY)
         });
-        is_due
+        (is_due || datapath.read_map_limits() != limits)
             && !self.bpf_map_contents.map_entry_shortages.is_empty()
             && self.node_facts.take().is_some()
     }

@@ -67,6 +67,7 @@ fn check_replication_datagram(bytes: &[u8]) {
         return;
     };
     let encoded = match &datagram {
+        Datagram::Load(flow_count) => replication::encode_load(*flow_count),
         Datagram::Ack(id, epoch) => replication::encode_ack(*id, *epoch),
         Datagram::Updates(id, updates) => {
             // A truncated entry invalidates the datagram, which is then sent again.

@@ -12,7 +12,7 @@ use std::{
 use aya::maps::Array;
 use lb_common::{
     FlowBucket, PackedTableEntry, ReplyBucket, ReverseNatData,
-    flow::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
+    eviction::{DATAGRAM_ACTIVE_TICKS, TCP_ACTIVE_TICKS},
     flow_table::{BucketLayout, WAYS, flow_bucket_count},
 };
 use lb_datapath::FlowTables;
@@ -21,7 +21,10 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{common::clear_maps::bpf_syscall, prelude::*};
+use crate::{
+    common::clear_maps::bpf_syscall, nat_fast_path::establish_nat_flow, prelude::*,
+    replicas::export_all,
+};
 
 /// The `max_flows` setting of these tests, small enough to fill the tables quickly.
 const MAX_FLOWS: u32 = 200;
@@ -53,6 +56,37 @@ pub(crate) fn register_tests() {
             assert_only_idle_flows_are_evicted(false, DATAGRAM_ACTIVE_TICKS, "replied");
         },
     );
+    case("flow table: an imported flow evicts as a new one does, and is counted if it is lost")
+        .register(|| {
+            let service = lb_model::Service {
+                snat_source: Some(lb_model::SnatSourceKind::Vip),
+                ..rr_service(&[WEB_VIP], &[REMOTE])
+            };
+            let services = [service, rr_service(&[&format!("{WEB_VIP}/udp")], &[REMOTE])];
+            let mut owner = TestNode::new(&services);
+            (0..40).for_each(|n| drop(establish_nat_flow(&mut owner, n)));
+            let replicas = export_all(owner);
+            let count_imported_and_lost = |heir: &TestNode| {
+                let mut importer = heir.datapath.flows().create_replica_importer();
+                let imported = replicas
+                    .iter()
+                    .filter(|replica| importer.import(replica, None).unwrap());
+                (imported.count(), importer.take_lost_flows().len())
+            };
+            let mut heir = TestNode::with_max_flows(&services, MAX_FLOWS);
+            for n in 0..1_000 {
+                let (source, _) =
+                    src_and_dst(&heir.send_unchecked(&udp(&V4.client_addr(n), WEB_VIP, b"?")));
+                heir.send_unchecked(&udp(REMOTE, &source, b"!"));
+            }
+            assert_eq!(count_imported_and_lost(&heir), (40, 0));
+            drop(heir);
+            let mut heir = TestNode::with_max_flows(&services, MAX_FLOWS);
+            fill_with_established_flows(&mut heir, false);
+            assert_eq!(count_imported_and_lost(&heir), (0, 40));
+            heir.wait(TICK * DATAGRAM_ACTIVE_TICKS);
+            assert_eq!(count_imported_and_lost(&heir), (40, 40));
+        });
     case("flow table: when full, it still forwards Maglev flows by DSR").register(|| {
         let mut node = node_with_small_tables(&[REMOTE]);
         let nat_service = rr_service(&[WEB_VIP], &[REMOTE]);

@@ -65,6 +65,7 @@ mod replicas;
 mod resize;
 mod retries;
 mod side_interfaces;
+mod slow_answers;
 mod snat_ports;
 mod stateless_flows;
 mod syn_flood;
@@ -226,6 +227,7 @@ fn main() -> ExitCode {
         nat_fast_path::register_tests();
         frontend_cache::register_tests();
         side_interfaces::register_tests();
+        slow_answers::register_tests();
         snat_ports::register_tests();
         time_wait::register_tests();
         syn_flood::register_tests();

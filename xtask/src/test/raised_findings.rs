@@ -37,6 +37,7 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     ("node-too-old", "lb-userspace/src/peers/members/messages.rs"),
     ("replica-store-full", "lb-userspace/src/connections/replication/tests.rs"),
     ("replication-stalled", "lb-userspace/src/connections/replication/tests.rs"),
+    ("takeover-incomplete", "lb-userspace/src/connections/replication/room.rs"),
 ];
 
 /// Returns the result of one test, which fails if the agents' `logs` lack a finding.

@@ -152,7 +152,7 @@ impl TestTier {
             Self::Simulation => &["simulation"],
             Self::Packet => &["packet"],
             // Each binary contains one long test.
-            Self::Model => &["model", "churn"],
+            Self::Model => &["model", "churn", "crowding"],
             Self::Scenarios => &["scenarios"],
             Self::Twins => &["twins"],
             Self::Browser => &["browser"],

@@ -16,7 +16,7 @@ use lb_common::{
 use super::change::ServiceChange;
 use crate::{
     image::{LiveMapState, MapImage, SourceRangeKey, list_entries_at_address},
-    shortage::MAX_LOCAL_BACKENDS,
+    shortage::max_local_backends,
 };
 
 /// The scope of the compile that is needed because a change affects more entries than it names.
@@ -63,7 +63,7 @@ pub(super) fn merge_partial_image(
         && merged.port_ranges.len() <= MAX_ADDRESSES_WITH_RANGES
         && merged.next_backend_sharing_affinity.len() <= MAX_AFFINITY_LINKS
         && merged.socket_lb_frontends.len() <= MAX_SOCKET_FRONTENDS
-        && merged.local_backends.len() <= MAX_LOCAL_BACKENDS;
+        && merged.local_backends.len() <= max_local_backends(&live_state.limits);
     fits.then_some(merged)
         .ok_or(WiderRecompileNeeded::AllServices)
 }

@@ -3,7 +3,8 @@
 use lb_common::config::{MAX_SERVICES, MAX_SLOTS};
 use lb_model::NodePort;
 
-use super::{super::shortage::MAX_LOCAL_BACKENDS, *};
+use super::{super::shortage::max_local_backends, *};
+use crate::image::MapLimits;
 
 fn compile_services(services: &[Service], node_facts: &NodeFacts, live: &LiveMapState) -> MapImage {
     compile(&desired_from_list(services), node_facts, live).expect("a shortage is not an error")
@@ -120,7 +121,7 @@ fn the_newest_service_loses_the_local_backends_that_do_not_fit() {
     let node_facts = test_node_facts();
     let services = [
         with_pods(
-            MAX_LOCAL_BACKENDS as u32,
+            max_local_backends(&MapLimits::default()) as u32,
             Some(&node_facts.node_name),
             simple_service(1),
         ),
@@ -130,7 +131,10 @@ fn the_newest_service_loses_the_local_backends_that_do_not_fit() {
         },
     ];
     let image = compile_services(&services, &node_facts, &LiveMapState::default());
-    assert_eq!(table_lens(&image), [MAX_LOCAL_BACKENDS as u32 - 1, 1]);
+    assert_eq!(
+        table_lens(&image),
+        [max_local_backends(&MapLimits::default()) as u32 - 1, 1]
+    );
     assert_eq!(
         image.map_entry_shortages,
         shortage_of(MapEntryShortage::LocalBackends, 0)
@@ -185,4 +189,75 @@ fn a_node_port_wins_against_an_external_ip_on_the_nodes_address() {
     );
     let index = image.frontends[&frontend_key(&frontend)].service_index();
     assert_eq!(image.service_names[&index], service_name(1));
+}
+
+/// Compiles `services` for maps that hold `image` and cannot grow beyond `limits`.
+fn compile_within(limits: MapLimits, image: &MapImage, services: &[Service]) -> MapImage {
+    let live = LiveMapState {
+        limits,
+        ..LiveMapState::from_image(image)
+    };
+    compile_services(services, &NodeFacts::default(), &live)
+}
+
+#[test]
+fn slots_that_cannot_grow_go_to_whole_tables_and_stay_with_a_service_that_is_down() {
+    let limits = MapLimits {
+        slots: 2_500,
+        ..MapLimits::default()
+    };
+    let maglev = |number| Service {
+        algorithm: Algorithm::Maglev,
+        maglev_slots: 1_021,
+        ..simple_service(number)
+    };
+    // The services that were there first have the last names.
+    let mut services = vec![Service::default(), maglev(2), maglev(3)];
+    let image = compile_within(limits, &MapImage::default(), &services);
+    services[0] = maglev(1);
+    let image = compile_within(limits, &image, &services);
+    assert_eq!(table_lens(&image), [1_021; 2]);
+    assert_eq!(image.frontends.len(), 2);
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::Growth, 0)
+    );
+
+    services[1].endpoints = Default::default();
+    let image = compile_within(limits, &image, &services);
+    services.push(simple_service(4));
+    let image = compile_within(limits, &image, &services);
+    services[1] = maglev(2);
+    let image = compile_within(limits, &image, &services);
+    assert_eq!(table_lens(&image), [1_021, 1_021, 1]);
+    assert_eq!(
+        image.map_entry_shortages,
+        shortage_of(MapEntryShortage::Growth, 0)
+    );
+
+    let image = compile_within(MapLimits::default(), &image, &services);
+    assert_eq!(table_lens(&image), [1_021, 1_021, 1, 1_021]);
+}
+
+#[test]
+fn maps_of_services_that_cannot_grow_leave_room_for_the_changes_of_served_ones() {
+    let limits = MapLimits {
+        frontends: 2,
+        backends: 16,
+        ..MapLimits::default()
+    };
+    let mut services = vec![with_pods(4, None, simple_service(1))];
+    let image = compile_within(limits, &MapImage::default(), &services);
+    services.extend([
+        with_pods(15, None, simple_service(2)),
+        simple_service(3),
+        simple_service(4),
+    ]);
+    let image = compile_within(limits, &image, &services);
+    let unserved = [1, 3].map(|position| (MapEntryShortage::Growth, service_name(position)));
+    assert_eq!(image.map_entry_shortages, unserved.into());
+    services[0] = with_pods(40, None, simple_service(1));
+    let image = compile_within(limits, &image, &services);
+    assert_eq!(image.frontends.len(), 2);
+    assert_eq!(image.backends.keys().max(), Some(&15));
 }

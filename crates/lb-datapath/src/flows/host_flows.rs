@@ -188,9 +188,7 @@ impl Datapath {
             .and(net::for_each_socket_connection(&mut collect));
         // Half of the map stays for the entries that it has already.
         let made_room = self.ensure_map_capacity(&[(table::HOST_FLOWS, 2 * found.len())]);
-        if matches!(made_room, Err(DatapathError::MapsGrowing))
-            && self.last_resize_failure().is_none()
-        {
+        if matches!(made_room, Err(DatapathError::MapsGrowing)) {
             return Err(DatapathError::MapsGrowing);
         }
         let to_frontends = self

@@ -140,7 +140,7 @@ impl FlowAuditor {
                 FlowFate::Fails(None) => "of clients to unhealthy backends".to_owned(),
             };
             if tuple.protocol != Protocol::Tcp as u8 {
-                tables.remove(&stored);
+                self.maps.remove_flow(&stored, now);
             } else if self.flows.abort_connection(&stored, now)
                 && stored.is_established_client_flow(now)
             {

@@ -103,7 +103,7 @@ impl FlowGarbageCollector {
         for stored in self.maps.flow_tables.iter() {
             let (tuple, flow) = (&stored.tuple, &stored.flow);
             if has_ended(flow, now) || self.is_backend_gone(&stored) {
-                if self.maps.flow_tables.remove(&stored) {
+                if self.maps.remove_flow(&stored, now) {
                     result.expired_flows += 1;
                     open_flows.record_removed_flow(flow);
                 }

@@ -6,7 +6,8 @@ use std::{
 };
 
 use lb_common::{
-    FlowState, Protocol, flow,
+    Protocol,
+    eviction::DATAGRAM_ACTIVE_TICKS,
     flow_table::{WAYS, flow_capacity_for_bucket_count},
 };
 
@@ -51,10 +52,10 @@ impl FlowReader {
         for stored in tables.iter().filter(|stored| !stored.flow.is_expired(now)) {
             let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;
             let is_finished_exchange =
-                !is_tcp && stored.flow.idle_ticks(now, false) >= flow::DATAGRAM_ACTIVE_TICKS;
+                !is_tcp && stored.flow.idle_ticks(now, false) >= DATAGRAM_ACTIVE_TICKS;
             usage.unexpired_flow_count += 1;
             usage.established_flow_count +=
-                u32::from(stored.flow.state.is_established() && !is_finished_exchange);
+                u32::from(stored.flow.state.is_established(is_tcp) && !is_finished_exchange);
             if let Some(pool) = snat_pool_of_held_port(&stored) {
                 *usage.used_snat_port_count_by_pool.entry(pool).or_default() += 1;
             }
@@ -67,7 +68,7 @@ impl FlowReader {
 /// it over.
 fn snat_pool_of_held_port(stored: &StoredFlow) -> Option<SnatPortPool> {
     let state = stored.flow.state;
-    let is_assured = state.contains(FlowState::REPLIED) && state.contains(FlowState::CONFIRMED);
+    let is_assured = state.is_assured(stored.tuple.protocol == Protocol::Tcp as u8);
     let (source, _) = stored.snat_endpoint()?;
     let reply = stored.reply_tuple?;
     (is_assured && !state.is_closed() && !stored.has_remapped_client_port()).then(|| SnatPortPool {

@@ -3,10 +3,11 @@
 use std::{mem::offset_of, path::Path};
 
 use lb_common::{
-    AgentBlock, BackendId, DryRunTrace, Setting, StackBypassEntry,
+    AgentBlock, BackendId, DryRunTrace, Setting, StackBypassEntry, Tuple,
     agent_block::REFUSING_SERVICES_LEN,
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     avoidance::Refusals,
+    eviction::locate_port_hold,
     hook_probe::{HookProbeToken, MAX_PENDING_PROBES, PendingProbe, locate_probe},
     retry::BackendFailures,
 };
@@ -43,6 +44,18 @@ impl AgentBlockHandle {
             + offset_of!(BackendFailures, refusals);
         let first = locate_element::<BackendFailures>(offset, backend.record_index());
         [first, first + 1].map(|word| Refusals(self.0.get(word)).filter_by_backend(backend))
+    }
+
+    /// Keeps new UDP flows off the port to which a backend sends `reply`, until `last_tick`.
+    pub(crate) fn hold_port(&self, reply: &Tuple, last_tick: u32) {
+        let offset =
+            offset_of!(AgentBlock, port_holds) + locate_port_hold(reply) * size_of::<u32>();
+        self.0.update(offset / WORD_BYTES, |word| {
+            let mut bytes = word.to_ne_bytes();
+            bytes[offset % WORD_BYTES..][..size_of::<u32>()]
+                .copy_from_slice(&last_tick.to_ne_bytes());
+            u64::from_ne_bytes(bytes)
+        });
     }
 
     pub(crate) fn take_refusing_services(&self) -> Vec<u32> {

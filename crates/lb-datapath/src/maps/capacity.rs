@@ -30,7 +30,7 @@ use crate::error::{DatapathError, Result};
 const MAX_CPUS_FOR_SMALL_LRU_MAPS: usize = 16;
 
 /// Returns the number of CPUs for which the kernel allocates the per-CPU maps.
-pub fn count_possible_cpus() -> u64 {
+pub(crate) fn count_possible_cpus() -> u64 {
     aya::util::nr_cpus().map_or(1, |count| count.get().into())
 }
 
@@ -61,6 +61,13 @@ impl MapGroup {
         outgrown
             .filter(|(group, demand, largest)| *demand > group.initial_capacity(*largest))
             .map(|(group, ..)| group)
+    }
+
+    /// Returns the group that this machine has too many CPUs to start small.
+    pub(crate) fn find_preallocated_for_cpus() -> Option<Self> {
+        let has_few_cpus =
+            aya::util::online_cpus().is_ok_and(|cpus| cpus.len() <= MAX_CPUS_FOR_SMALL_LRU_MAPS);
+        (!has_few_cpus).then_some(Self::Connections)
     }
 
     /// Returns a description of this group of maps, for log messages.
@@ -106,9 +113,7 @@ impl MapCapacities {
         {
             full_groups.insert(MapGroup::Flows);
         }
-        if !aya::util::online_cpus().is_ok_and(|cpus| cpus.len() <= MAX_CPUS_FOR_SMALL_LRU_MAPS) {
-            full_groups.insert(MapGroup::Connections);
-        }
+        full_groups.extend(MapGroup::find_preallocated_for_cpus());
         let mut capacities = Self(BTreeMap::new());
         for (map, group, largest) in list_growing_maps() {
             if let Some(capacity) = read_pinned_capacity(pin_dir, map)? {

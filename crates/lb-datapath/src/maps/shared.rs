@@ -7,9 +7,17 @@ use std::{
     time::Duration,
 };
 
-use lb_common::Setting;
+use lb_common::{
+    FlowState, Protocol, Setting,
+    eviction::{ANSWER_WAIT_TICKS, awaits_answer},
+};
 
-use super::{clock::Clock, flow_tables::FlowTables, spec::MapSpec, table::Maps};
+use super::{
+    clock::Clock,
+    flow_tables::{FlowTables, StoredFlow},
+    spec::MapSpec,
+    table::Maps,
+};
 use crate::error::Result;
 
 /// The handles to all maps of one loaded object. A clone is cheap, and keeps the maps' memory in use.
@@ -46,6 +54,21 @@ impl MapSet {
     /// Sets the clock of a datapath whose time is simulated.
     pub(crate) fn set_simulated_time(&self, time: Duration) {
         self.write_setting(Setting::SimulatedTime, time.as_nanos() as u64);
+    }
+
+    /// Removes a flow unless its entry has changed since it was read, and returns whether it did. If an answer to the
+    /// flow may still arrive after tick `now`, no other client gets its SNAT port meanwhile.
+    pub(crate) fn remove_flow(&self, stored: &StoredFlow, now: u32) -> bool {
+        let (state, idle_ticks) = (stored.flow.state, stored.flow.idle_ticks(now, false));
+        if let Some(reply) = &stored.reply_tuple
+            && reply.protocol == Protocol::Udp as u8
+            && state.contains(FlowState::NAT)
+            && awaits_answer(state, idle_ticks, true)
+        {
+            self.agent_block
+                .hold_port(reply, now.wrapping_add(ANSWER_WAIT_TICKS));
+        }
+        self.flow_tables.remove(stored)
     }
 
     /// Returns whether `self` and `other` are clones of the same set of map handles.

@@ -1,6 +1,11 @@
 //! Decides which maps need another size.
 
-use std::{collections::BTreeSet, mem::offset_of, sync::atomic::Ordering};
+use std::{
+    collections::BTreeSet,
+    mem::offset_of,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::{Duration, Instant},
+};
 
 use lb_common::{
     HostStackConnection, Port, Tuple,
@@ -8,7 +13,7 @@ use lb_common::{
     flow_table::{WAYS, flow_bucket_count, flow_capacity_for_bucket_count},
     stats::CounterId,
 };
-use lb_compile::image::MapImage;
+use lb_compile::image::{MapEntryShortage, MapImage, MapLimits};
 
 use super::raw_map::RawMap;
 use crate::{
@@ -26,14 +31,70 @@ use crate::{
 const GROWTH_THRESHOLD_DIVISOR: usize = 4;
 /// The factor by which the flow table grows in one step.
 const GROWTH_FACTOR: usize = 4;
-/// The number of checks for which the flows are assumed to keep their latest rate of growth. A burst then needs
-/// only one resize.
-const CHECKS_TO_LOOK_AHEAD: usize = 8;
+/// The time for which the flows are assumed to keep their latest rate of growth. It outlasts a resize, so that a burst
+/// needs only one.
+const LOOK_AHEAD: Duration = Duration::from_secs(4);
+/// The least time over which a rate is measured, because the count is only an estimate.
+const MIN_RATE_PERIOD: Duration = Duration::from_millis(50);
 /// The number of entries that are read first from an LRU map. A quiet node has fewer, and so saves the
 /// mapping and unmapping of large buffers at each check.
 const SMALL_BATCH_LEN: usize = 64;
 
+/// The room that a takeover from other nodes would need. The replication thread writes it.
+#[derive(Default)]
+pub(crate) struct PeerDemand {
+    /// The number of flow entries and session affinities that this node would import.
+    pub(crate) replicas: AtomicUsize,
+    /// The number of all flows on the nodes that send those.
+    pub(crate) flows: AtomicUsize,
+}
+
+/// The number of flows at the last check, with those of other nodes, and its growth.
+#[derive(Default)]
+pub(super) struct FlowTrend {
+    count: usize,
+    checked_at: Option<Instant>,
+    /// Whether the flows would fill the table within [`LOOK_AHEAD`].
+    pub(super) is_burst: bool,
+}
+
+impl FlowTrend {
+    /// Records `count` flows in a table for `capacity`. If that should grow, returns the number to make room for.
+    fn record_count(&mut self, count: usize, capacity: usize, now: Instant) -> Option<usize> {
+        let increase = count.saturating_sub(std::mem::replace(&mut self.count, count));
+        let periods_ahead = self.checked_at.replace(now).map_or(0.0, |checked_at| {
+            LOOK_AHEAD.div_duration_f64((now - checked_at).max(MIN_RATE_PERIOD))
+        });
+        let expected = count + (increase as f64 * periods_ahead) as usize;
+        self.is_burst = expected > capacity;
+        let threshold = capacity / GROWTH_THRESHOLD_DIVISOR / (1 + usize::from(self.is_burst));
+        (count > threshold).then_some(expected)
+    }
+}
+
 impl Datapath {
+    /// Returns the capacities that the contents of the maps must keep to, because those maps cannot grow.
+    pub fn read_map_limits(&self) -> MapLimits {
+        let mut limits = MapLimits::default();
+        let capacity = |map: MapSpec| self.capacities.get(&map) as usize;
+        if self.cannot_grow(MapGroup::Slots) {
+            limits.slots = capacity(table::SLOTS);
+        }
+        if self.cannot_grow(MapGroup::Services) {
+            limits.frontends = capacity(table::FRONTENDS);
+            limits.socket_frontends = capacity(table::SOCKET_FRONTENDS);
+            limits.backends = capacity(table::BACKENDS);
+            limits.local_backends = capacity(table::LOCAL_BACKENDS);
+            // Services and backends take turns among the counters.
+            limits.services = capacity(table::TRAFFIC) / 2;
+        }
+        limits
+    }
+
+    fn cannot_grow(&self, group: MapGroup) -> bool {
+        self.map_resize_state.failures.find(group).is_some()
+    }
+
     /// Returns the number of flows for which the flow table is sized once it has grown.
     pub fn max_flows(&self) -> u32 {
         flow_capacity_for_bucket_count(flow_bucket_count(self.options.max_flows))
@@ -41,7 +102,7 @@ impl Datapath {
 
     /// Ensures that the BPF maps can hold their current contents and the desired contents `image`
     /// together. A map that is too small grows before this returns, unless [`Self::stop_waiting_for_verifier`]
-    /// was called.
+    /// was called. The image must keep to [`Self::read_map_limits`].
     pub(crate) fn ensure_map_capacity_for_image(&mut self, image: &MapImage) -> Result<()> {
         let mut services = image.lookup_table_by_service.range(..MAX_SERVICES as u32);
         let last_service = services.next_back().map_or(0, |(index, _)| *index);
@@ -52,7 +113,7 @@ impl Datapath {
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
-        self.ensure_map_capacity(&[
+        let (mut wanted, mut too_small) = self.find_groups_to_grow_for(&[
             (
                 table::ADDRESSES,
                 mirrors.addresses.entries.len() + image.addresses.len(),
@@ -69,7 +130,18 @@ impl Datapath {
                 table::SLOTS,
                 last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
             ),
-        ])
+        ]);
+        let mut shortages = image.map_entry_shortages.iter();
+        if shortages.any(|(shortage, _)| *shortage == MapEntryShortage::Growth) {
+            wanted.extend(
+                [MapGroup::Slots, MapGroup::Services]
+                    .iter()
+                    .filter(|group| self.cannot_grow(**group)),
+            );
+        }
+        self.map_resize_state.groups_too_small_for_image = wanted;
+        too_small.retain(|group| !self.cannot_grow(*group));
+        self.wait_for_growth(too_small)
     }
 
     /// Makes each call fail that needs larger maps or another program, instead of blocking until they are ready. The
@@ -81,14 +153,22 @@ impl Datapath {
     /// Returns the size of a flow table that would not grow at the latest load.
     pub fn needed_flow_table_size(&self) -> u32 {
         select_flow_table_size(
-            self.map_resize_state.latest_flow_count,
+            self.map_resize_state.flow_trend.count,
             self.options.max_flows,
         )
     }
 
     /// Ensures that each map in `demands` has room for the given number of entries, or fails while it grows.
     pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
-        let too_small = self.request_map_capacity(demands);
+        let (wanted, too_small) = self.find_groups_to_grow_for(demands);
+        self.groups_to_grow.extend(wanted);
+        match self.find_failure(too_small.clone()) {
+            Some(message) => Err(DatapathError::MapsCannotGrow(message.to_owned())),
+            None => self.wait_for_growth(too_small),
+        }
+    }
+
+    fn wait_for_growth(&mut self, too_small: BTreeSet<MapGroup>) -> Result<()> {
         if self.map_resize_state.must_not_block && !too_small.is_empty() {
             return Err(DatapathError::MapsGrowing);
         }
@@ -98,14 +178,17 @@ impl Datapath {
     /// Lets the maps in `demands` grow, for a caller that meanwhile writes the entries that fit.
     pub(crate) fn prepare_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
         match self.ensure_map_capacity(demands) {
-            Err(DatapathError::MapsGrowing) => Ok(()),
+            Err(DatapathError::MapsGrowing | DatapathError::MapsCannotGrow(_)) => Ok(()),
             result => result,
         }
     }
 
-    /// Asks for the growth of the maps that `demands` nearly fill. Returns the groups that are too small already.
-    fn request_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> BTreeSet<MapGroup> {
-        let mut too_small = BTreeSet::new();
+    /// Returns the groups of maps that `demands` nearly fill, and those among them that are too small already.
+    fn find_groups_to_grow_for(
+        &self,
+        demands: &[(MapSpec, usize)],
+    ) -> (BTreeSet<MapGroup>, BTreeSet<MapGroup>) {
+        let (mut nearly_full, mut too_small) = (BTreeSet::new(), BTreeSet::new());
         for &(map, demand) in demands {
             let group = map.growth_group_and_max_capacity.map(|(group, _)| group);
             let group = group.filter(|group| !self.capacities.is_full_size(*group));
@@ -116,21 +199,20 @@ impl Datapath {
                 true => demand > capacity / 2,
                 false => demand > capacity / 4 * 3,
             };
-            self.groups_to_grow.extend(group.filter(|_| is_nearly_full));
+            nearly_full.extend(group.filter(|_| is_nearly_full));
         }
-        too_small
+        (nearly_full, too_small)
     }
 
     /// Returns the groups of maps that need a resize: those that are filling up, and those that should
     /// have their maximum size but do not. Also returns the size for the flow table, if it is among them.
     pub(super) fn find_groups_to_resize(&mut self) -> Result<(BTreeSet<MapGroup>, u32)> {
-        let mut groups = self.groups_to_grow.clone();
+        let mut groups = &self.groups_to_grow | &self.map_resize_state.groups_too_small_for_image;
         groups.retain(|group| !self.capacities.is_full_size(*group));
-        let replicas = self
-            .map_resize_state
-            .failover_import_entry_count
-            .load(Ordering::Relaxed);
-        let flow_table_size = self.find_next_flow_table_size(replicas)?;
+        let peers = &self.map_resize_state.peer_demand;
+        let [replicas, peer_flows] =
+            [&peers.replicas, &peers.flows].map(|count| count.load(Ordering::Relaxed));
+        let flow_table_size = self.find_next_flow_table_size(replicas.max(peer_flows))?;
         groups.extend(flow_table_size.map(|_| MapGroup::Flows));
         if !self.capacities.is_full_size(MapGroup::Connections)
             && self.needs_lru_map_growth(replicas)?
@@ -140,7 +222,7 @@ impl Datapath {
         Ok((groups, flow_table_size.unwrap_or(self.options.max_flows)))
     }
 
-    fn find_next_flow_table_size(&mut self, replicas: usize) -> Result<Option<u32>> {
+    fn find_next_flow_table_size(&mut self, peer_flows: usize) -> Result<Option<u32>> {
         let (buckets, max_flows) = (
             self.capacities.flow_table_bucket_count(),
             self.options.max_flows,
@@ -150,19 +232,15 @@ impl Datapath {
             .maps
             .flow_tables
             .estimate_flow_count(self.services.maps.clock.read_tick()?);
-        let count = flows as usize + replicas;
-        let increase = count.saturating_sub(std::mem::replace(
-            &mut self.map_resize_state.latest_flow_count,
-            count,
-        ));
+        let capacity = flow_capacity_for_bucket_count(buckets) as usize;
+        let trend = &mut self.map_resize_state.flow_trend;
+        let expected = trend.record_count(flows as usize + peer_flows, capacity, Instant::now());
         if self.groups_to_grow.contains(&MapGroup::Flows) {
             let can_shrink = buckets > flow_bucket_count(max_flows) && flows <= max_flows;
             return Ok((self.may_flow_table_grow() || can_shrink).then_some(max_flows));
         }
-        let is_filling =
-            count > flow_capacity_for_bucket_count(buckets) as usize / GROWTH_THRESHOLD_DIVISOR;
-        Ok((is_filling && self.may_flow_table_grow())
-            .then(|| select_flow_table_size(count + CHECKS_TO_LOOK_AHEAD * increase, max_flows)))
+        let expected = expected.filter(|_| self.may_flow_table_grow());
+        Ok(expected.map(|count| select_flow_table_size(count, max_flows)))
     }
 
     pub(super) fn may_flow_table_grow(&self) -> bool {
@@ -259,6 +337,26 @@ fn select_flow_table_size(flow_count: usize, max_flows: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_burst_starts_the_growth_at_an_eighth_and_a_trickle_at_a_quarter() {
+        let count_at_growth = |flows_per_check: usize| {
+            let (mut trend, start) = (FlowTrend::default(), Instant::now());
+            let mut counts = (0..).map(|check| {
+                (
+                    check as usize * flows_per_check,
+                    start + MIN_RATE_PERIOD * check,
+                )
+            });
+            counts
+                .find(|(count, now)| trend.record_count(*count, 20_000, *now).is_some())
+                .unwrap()
+                .0
+        };
+        assert_eq!([750, 100].map(count_at_growth), [3_000, 5_100]);
+        let inherited = FlowTrend::default().record_count(4_000, 20_000, Instant::now());
+        assert_eq!(inherited, None);
+    }
 
     #[test]
     fn the_flow_table_grows_fourfold_up_to_its_limit() {

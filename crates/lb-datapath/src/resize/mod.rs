@@ -17,24 +17,32 @@
 //! that the old programs have created since.
 
 mod demand;
+mod failures;
 mod late_programs;
 mod links;
 mod map_copy;
+pub(crate) mod memory;
 mod raw_map;
 mod relays;
 mod staged;
 
-use lb_common::Setting;
 use std::{
     collections::BTreeSet,
+    mem,
     panic::resume_unwind,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::AtomicUsize},
+    sync::Arc,
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
+use lb_common::{Setting, flow_table::flow_capacity_for_bucket_count};
+
+pub(crate) use self::demand::PeerDemand;
 use self::{
+    demand::FlowTrend,
+    failures::ResizeFailures,
+    memory::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB},
     relays::RelaySelector,
     staged::{ResizePlan, StagedDatapath},
 };
@@ -44,14 +52,15 @@ use super::{
     heap,
     load::SK_LOOKUP_PROGRAM,
     maps::{dirs, flow_tables::FlowTableCopy, spec::MapGroup},
+    options::Options,
 };
 
 /// Interval between two checks of how full the maps are.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between two checks while the flows increase fast enough to fill the table.
+const BURST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between two checks of whether the background thread has created and filled the resized maps.
 const STAGING_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time after a failed resize until the next attempt.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The number of ticks after which the programs accept connections again by themselves. The first may be nearly over.
 const MAX_PAUSE_TICKS: u64 = 2;
 /// Time to wait for running BPF programs to finish. It is longer than any single run.
@@ -61,20 +70,18 @@ const PROGRAM_RUN_GRACE_PERIOD: Duration = Duration::from_millis(20);
 /// failure.
 #[derive(Default)]
 pub(super) struct ResizeState {
-    /// The number of other nodes' flow entries and session affinities that this node would import in a
-    /// failover. The maps must have room for them.
-    pub(super) failover_import_entry_count: Arc<AtomicUsize>,
+    pub(super) peer_demand: Arc<PeerDemand>,
     /// The copy from the flow tables that the previous agent was replacing when it died.
     interrupted_flow_copy: Option<FlowTableCopy>,
-    /// The number of flows at the last check, with the entries of other nodes.
-    latest_flow_count: usize,
+    flow_trend: FlowTrend,
+    /// The groups of maps that the last image nearly filled, or that kept services out of it.
+    groups_too_small_for_image: BTreeSet<MapGroup>,
     must_not_block: bool,
     late_programs: late_programs::LatePrograms,
     map_staging_thread: Option<MapStagingThread>,
     /// Whether a link may still run a relay, or a program that uses replaced maps.
     has_links_to_old_programs: bool,
-    /// The time and the error message of the last attempt to resize, if it failed.
-    last_failure_time_and_message: Option<(Instant, String)>,
+    failures: ResizeFailures,
 }
 
 impl ResizeState {
@@ -114,19 +121,19 @@ impl Datapath {
     /// another thread.
     pub fn resize_maps_if_needed(&mut self) -> Duration {
         if let Err(error) = self.advance_resize() {
-            let message = format!(
-                "resizing the BPF maps failed, and will be tried again: {error}; check the agent's \
-                 memory limit and --max-flows"
-            );
-            self.map_resize_state.last_failure_time_and_message = Some((Instant::now(), message));
+            self.record_failure(MapGroup::ALL, &error);
         }
-        let may_grow = self.may_flow_table_grow() && self.last_resize_failure().is_none();
+        let state = &self.map_resize_state;
+        let may_grow = self.may_flow_table_grow() && state.failures.find(MapGroup::Flows).is_none();
         self.services
             .maps
             .write_setting(Setting::FlowTableMayGrow, may_grow.into());
-        match self.is_resizing_maps() {
-            true => STAGING_POLL_INTERVAL,
-            false => CHECK_INTERVAL,
+        if self.is_resizing_maps() {
+            STAGING_POLL_INTERVAL
+        } else if may_grow && state.flow_trend.is_burst {
+            BURST_CHECK_INTERVAL
+        } else {
+            CHECK_INTERVAL
         }
     }
 
@@ -144,24 +151,58 @@ impl Datapath {
         self.map_resize_state.map_staging_thread.is_some()
     }
 
-    /// Returns a warning if the last attempt to resize maps has failed.
+    /// Returns the cause and the remedy if the last attempt to resize a group of maps has failed.
     pub fn last_resize_failure(&self) -> Option<&str> {
-        let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
-        failure.map(|(_, message)| message.as_str())
+        self.find_failure(MapGroup::ALL)
     }
 
-    /// Resizes the maps of `groups` to their largest capacity, and blocks until that is done.
+    /// Returns the cause and the remedy if the maps that hold the services cannot grow.
+    pub fn explain_map_limits(&self) -> Option<&str> {
+        self.find_failure([MapGroup::Slots, MapGroup::Services])
+    }
+
+    fn find_failure(&self, groups: impl IntoIterator<Item = MapGroup>) -> Option<&str> {
+        let failures = &self.map_resize_state.failures;
+        groups.into_iter().find_map(|group| failures.find(group))
+    }
+
+    fn record_failure(
+        &mut self,
+        groups: impl IntoIterator<Item = MapGroup>,
+        error: &DatapathError,
+    ) {
+        let message = match (self.options.read_memory_limit)() {
+            Some(limit) => format!("{error}; {}", self.describe_memory_remedy(limit)),
+            None => format!("{error}; check the free memory and --max-flows"),
+        };
+        let failures = &mut self.map_resize_state.failures;
+        failures.record(groups, &message, Instant::now());
+    }
+
+    fn describe_memory_remedy(&self, limit: u64) -> String {
+        let needed = Footprint::on_this_machine(&BTreeSet::new(), self.options.max_flows)
+            .recommend_limit_mib();
+        match limit / MIB {
+            limit if limit < needed => {
+                format!("raise the memory limit of {limit} MiB to {needed} MiB")
+            }
+            limit => format!("raise the memory limit of {limit} MiB"),
+        }
+    }
+
+    /// Resizes the maps of `groups` to their largest capacity, and blocks until that is done or has failed.
     fn grow_maps_now(&mut self, mut groups: BTreeSet<MapGroup>) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
         }
-        // A flow table that cannot shrink must not hold up a change of the services.
-        if let Err(error) = self.finish_resize() {
-            tracing::warn!("resizing the BPF maps failed, and will be tried again: {error}");
-        }
+        self.finish_resize();
         groups.retain(|group| !self.capacities.is_full_size(*group));
-        self.start_resize(groups, self.options.max_flows)?;
-        self.finish_resize()
+        self.start_resize(groups.clone(), self.options.max_flows)?;
+        self.finish_resize();
+        let failure = self.find_failure(groups);
+        failure.map_or(Ok(()), |message| {
+            Err(DatapathError::MapsCannotGrow(message.to_owned()))
+        })
     }
 
     fn advance_resize(&mut self) -> Result<()> {
@@ -172,10 +213,10 @@ impl Datapath {
         if let Some(staging) = &self.map_resize_state.map_staging_thread {
             let is_staged = staging.thread.as_ref().is_none_or(JoinHandle::is_finished);
             // A sweep of the flow table would keep the caller waiting.
-            return match is_staged && !self.current_maps.is_locked_by_another_thread() {
-                true => self.finish_resize(),
-                false => Ok(()),
-            };
+            if is_staged && !self.current_maps.is_locked_by_another_thread() {
+                self.finish_resize();
+            }
+            return Ok(());
         }
         if self.map_resize_state.has_links_to_old_programs {
             let pin_dir = &self.options.pin_dir;
@@ -185,21 +226,68 @@ impl Datapath {
             relays::remove_relay_pins(pin_dir)?;
             self.map_resize_state.has_links_to_old_programs = false;
         }
-        let failure = self.map_resize_state.last_failure_time_and_message.as_ref();
-        if failure.is_some_and(|(failed_at, _)| failed_at.elapsed() < RETRY_DELAY) {
-            return self.start_late_load();
+        let (wanted, flow_table_size) = self.find_groups_to_resize()?;
+        let groups = self
+            .map_resize_state
+            .failures
+            .select_due_groups(wanted, Instant::now());
+        self.start_resize(groups, flow_table_size)?;
+        match self.is_resizing_maps() {
+            true => Ok(()),
+            false => self.start_late_load(),
         }
-        let (groups, flow_table_size) = self.find_groups_to_resize()?;
-        if groups.is_empty() {
-            self.map_resize_state.last_failure_time_and_message = None;
-            return self.start_late_load();
-        }
-        self.start_resize(groups, flow_table_size)
     }
 
-    /// Starts the thread that creates and fills the resized maps of `groups`. Does nothing if `groups`
-    /// is empty.
-    fn start_resize(&mut self, groups: BTreeSet<MapGroup>, flow_table_size: u32) -> Result<()> {
+    /// Returns the bytes that `limit` leaves during a resize of `groups`, or `None` if that does not fit.
+    fn estimate_spare_memory(
+        &self,
+        limit: u64,
+        groups: &BTreeSet<MapGroup>,
+        flow_table_size: u32,
+    ) -> Option<u64> {
+        let present_flows =
+            flow_capacity_for_bucket_count(self.capacities.flow_table_bucket_count());
+        let (flows, replaced_flows) = match groups.contains(&MapGroup::Flows) {
+            true => (flow_table_size, present_flows),
+            false => (present_flows, 0),
+        };
+        let mut grown = BTreeSet::from(MapGroup::ALL);
+        grown.retain(|group| groups.contains(group) || self.capacities.is_full_size(*group));
+        limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_reload(replaced_flows))
+    }
+
+    /// Removes the groups that would exceed the memory limit from `groups`, and records their failure. Returns the number
+    /// of threads that may verify programs during the resize of the others.
+    fn fit_resize_into_memory(
+        &mut self,
+        groups: &mut BTreeSet<MapGroup>,
+        flow_table_size: u32,
+    ) -> usize {
+        let Some(limit) = (self.options.read_memory_limit)() else {
+            return usize::MAX;
+        };
+        let mut spare_bytes = 0;
+        // The maps of services come first, because a service that does not fit is not served at all.
+        for group in mem::take(groups).into_iter().rev() {
+            groups.insert(group);
+            match self.estimate_spare_memory(limit, groups, flow_table_size) {
+                Some(bytes) => spare_bytes = bytes,
+                None => {
+                    groups.remove(&group);
+                    let cause = format!("too little memory is left for {}", group.description());
+                    self.record_failure([group], &DatapathError::MapsCannotGrow(cause));
+                }
+            }
+        }
+        usize::try_from(1 + spare_bytes / BYTES_PER_FURTHER_LOADER_THREAD).unwrap_or(usize::MAX)
+    }
+
+    /// Starts the thread that creates and fills the resized maps of those `groups` that fit into memory, if there are any.
+    fn start_resize(&mut self, mut groups: BTreeSet<MapGroup>, flow_table_size: u32) -> Result<()> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let threads = self.fit_resize_into_memory(&mut groups, flow_table_size);
         if groups.is_empty() {
             return Ok(());
         }
@@ -208,7 +296,10 @@ impl Datapath {
             loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
         let plan = ResizePlan {
             bpf_object_bytes: self.bpf_object_bytes,
-            options: (*self.options).clone(),
+            options: Options {
+                max_loader_threads: threads.min(self.options.max_loader_threads),
+                ..(*self.options).clone()
+            },
             current_capacities: self.capacities.clone(),
             new_capacities: self
                 .capacities
@@ -229,17 +320,22 @@ impl Datapath {
     }
 
     /// Waits for the thread that creates and fills the resized maps, if there is one, and switches the
-    /// programs to those maps.
-    fn finish_resize(&mut self) -> Result<()> {
+    /// programs to those maps. A failure is recorded for their groups.
+    fn finish_resize(&mut self) {
         let Some(mut staging) = self.map_resize_state.map_staging_thread.take() else {
-            return Ok(());
+            return;
         };
         let Some(thread) = staging.thread.take() else {
-            return Ok(());
+            return;
         };
-        let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
-        let pause = self.switch_to_staged_maps(staged)?;
-        self.map_resize_state.last_failure_time_and_message = None;
+        let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        let pause = match staged.and_then(|staged| self.switch_to_staged_maps(staged)) {
+            Ok(pause) => pause,
+            Err(error) => return self.record_failure(staging.resized_map_groups.clone(), &error),
+        };
+        self.map_resize_state
+            .failures
+            .forget(&staging.resized_map_groups);
         let names: Vec<_> = staging
             .resized_map_groups
             .iter()
@@ -248,7 +344,6 @@ impl Datapath {
         let pause = pause.map(|pause| format!("; new connections were paused for {pause:.1?}"));
         tracing::info!("resized {}{}", names.join(", "), pause.unwrap_or_default());
         heap::trim_heap();
-        Ok(())
     }
 
     /// Copies the last changes to the resized maps, commits them, and switches every link to the

@@ -15,7 +15,7 @@ use lb_common::{
     stats::CounterId,
 };
 use lb_compile::image::{
-    BackendTable, LiveMapState, MapImage, SourceRangeKey, reorder_to_fill_btree_nodes,
+    BackendTable, LiveMapState, MapImage, MapLimits, SourceRangeKey, reorder_to_fill_btree_nodes,
 };
 
 use super::{
@@ -152,6 +152,7 @@ impl ServiceMaps {
             local_backends: self.mirrored_maps.local_backends.entries.clone(),
             keeps_removed_backend_flows: self.options.removed_backend_policy
                 == RemovedBackendPolicy::Leave,
+            limits: MapLimits::default(),
         }
     }
 

@@ -10,7 +10,7 @@ use std::{
 
 use lb_common::{
     Addr, ArpNdpCounters, ArpNdpResponderKey, PacketTooBigRelayTargets, SOLE_CLAIM_GRACE_NS,
-    config::MAX_CLAIMS,
+    Setting, config::MAX_CLAIMS, eviction::ANSWER_WAIT_TICKS,
 };
 use lb_linux::announce::ArpNdpCountersByVip;
 use lb_model::InterfacesByVip;
@@ -159,6 +159,12 @@ impl Datapath {
         gained: &BTreeSet<IpAddr>,
     ) -> Result<()> {
         self.prepare_map_capacity(&[(table::PREVIOUS_OWNERS, previous_owners.len())])?;
+        if !gained.is_empty() {
+            let maps = &self.services.maps;
+            // The previous owner may forward for a moment after this node has decided.
+            let last_tick = maps.clock.read_tick()?.wrapping_add(ANSWER_WAIT_TICKS + 1);
+            maps.write_setting(Setting::TakeoverEnd, last_tick.into());
+        }
         let (known, unknown): (BTreeSet<_>, BTreeSet<_>) = gained
             .iter()
             .partition(|ip| previous_owners.contains_key(ip));
@@ -207,7 +213,7 @@ impl ServiceMaps {
     pub fn close_host_frontends_after(&self, delay: Duration) -> Result<()> {
         let last_tick = self.maps.clock.read_tick()? + crate::maps::clock::duration_to_ticks(delay);
         self.maps
-            .write_setting(lb_common::Setting::HostFrontendsEnd, last_tick.into());
+            .write_setting(Setting::HostFrontendsEnd, last_tick.into());
         Ok(())
     }
 

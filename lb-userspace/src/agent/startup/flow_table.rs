@@ -4,18 +4,12 @@
 //! with a limit under which it could not start after a reboot, so the plan is always made for a cold start.
 
 use lb_common::config::INITIAL_FLOWS;
-use lb_datapath::MapGroup;
+use lb_datapath::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB, MapGroup};
 use lb_findings::{Finding, FindingId};
 
 use super::cgroup_limits::CgroupLimits;
 use crate::options::Options;
 
-const MIB: u64 = 1 << 20;
-/// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.
-const BYTES_AT_START: u64 = 68 * MIB;
-const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 24 * MIB;
-const BYTES_PER_POSSIBLE_CPU: u64 = 400_000;
-const BYTES_PER_FLOW: u64 = 370;
 /// The smallest flow table that the agent chooses by itself.
 const MIN_FLOWS: u32 = 8192;
 
@@ -48,7 +42,14 @@ pub(crate) fn choose_sizes(
     options: &Options,
     remembered_size: Option<u32>,
 ) -> Option<Finding> {
-    let fit = fit_into_limits(datapath, CgroupLimits::read_own(), options.is_max_flows_set);
+    datapath.read_memory_limit = || CgroupLimits::read_own().memory_bytes;
+    let wanted = Footprint::on_this_machine(&datapath.preallocated_map_groups, datapath.max_flows);
+    let fit = fit_into_limits(
+        datapath,
+        &wanted,
+        CgroupLimits::read_own(),
+        options.is_max_flows_set,
+    );
     let is_large_machine = datapath.preloaded_programs == lb_datapath::PreloadedPrograms::WithXdp
         || std::thread::available_parallelism()
             .is_ok_and(|cpus| cpus.get() > MAX_CPUS_FOR_SMALL_TABLE);
@@ -63,9 +64,10 @@ pub(crate) fn choose_sizes(
 }
 
 /// Reduces the flow table and the number of loader threads in `options` to fit the `limits`. The flow table keeps
-/// its size if the user has set it.
+/// its `wanted` size if the user has set it.
 fn fit_into_limits(
     options: &mut lb_datapath::Options,
+    wanted: &Footprint,
     limits: CgroupLimits,
     is_max_flows_set: bool,
 ) -> Fit {
@@ -73,30 +75,24 @@ fn fit_into_limits(
     let is_throttled = limits
         .millicores
         .is_some_and(|millicores| millicores < MIN_MILLICORES_TO_GROW);
-    let groups = &options.preallocated_map_groups;
-    let other_bytes = BYTES_AT_START
-        + BYTES_PER_POSSIBLE_CPU * lb_datapath::count_possible_cpus()
-        + groups
-            .iter()
-            .map(|group| estimate_growth(*group))
-            .sum::<u64>();
-    let plan = match (is_max_flows_set, groups.contains(&MapGroup::Flows)) {
-        (false, _) => fit_flow_table(limit, other_bytes, MIN_FLOWS, options.max_flows),
-        (true, true) => fit_flow_table(limit, other_bytes, options.max_flows, options.max_flows),
+    let is_preallocated = options.preallocated_map_groups.contains(&MapGroup::Flows);
+    let plan = match (is_max_flows_set, is_preallocated) {
+        (false, _) => fit_flow_table(limit, wanted, MIN_FLOWS, wanted.flows),
+        (true, true) => fit_flow_table(limit, wanted, wanted.flows, wanted.flows),
         (true, false) => {
-            let at_start = options.max_flows.min(INITIAL_FLOWS as u32);
+            let at_start = wanted.flows.min(INITIAL_FLOWS as u32);
             MemoryPlan {
-                max_flows: options.max_flows,
-                ..fit_flow_table(limit, other_bytes, at_start, at_start)
+                max_flows: wanted.flows,
+                ..fit_flow_table(limit, wanted, at_start, at_start)
             }
         }
     };
     options.max_flows = plan.max_flows;
-    // The table before the last has at most half its size.
-    let bytes_while_growing = other_bytes
-        + BYTES_PER_FLOW * u64::from(plan.max_flows) * 3 / 2
-        + BYTES_PER_FURTHER_LOADER_THREAD;
-    let spare_while_growing = limit.checked_sub(bytes_while_growing);
+    let planned = Footprint {
+        flows: plan.max_flows,
+        ..wanted.clone()
+    };
+    let spare_while_growing = limit.checked_sub(planned.estimate_growth_of_flow_table());
     let threads = match is_throttled {
         // A single thread verifies all programs before the agent is ready.
         true => 1,
@@ -113,43 +109,36 @@ fn fit_into_limits(
     }
 }
 
-/// Returns the bytes that a group of maps takes beyond its initial size, apart from the flow table.
-const fn estimate_growth(group: MapGroup) -> u64 {
-    MIB * match group {
-        MapGroup::Flows => 0,
-        MapGroup::Connections => 32,
-        MapGroup::Services => 36,
-        MapGroup::Slots => 14,
-    }
-}
-
-/// Halves the flow table until it fits into `limit` beside `other_bytes`.
-fn fit_flow_table(limit: u64, other_bytes: u64, min_flows: u32, wanted_flows: u32) -> MemoryPlan {
-    let count_bytes = |flows: u32| other_bytes + BYTES_PER_FLOW * u64::from(flows);
-    let mut max_flows = wanted_flows;
+/// Halves the flow table from `start_flows` until the agent can start and restart under `limit`. The remedy of a finding
+/// names the limit for all of `wanted`.
+fn fit_flow_table(limit: u64, wanted: &Footprint, min_flows: u32, start_flows: u32) -> MemoryPlan {
+    let with_flows = |flows| Footprint {
+        flows,
+        ..wanted.clone()
+    };
+    let count_bytes = |flows| with_flows(flows).estimate_reload(0);
+    let mut max_flows = start_flows;
     while count_bytes(max_flows) > limit && max_flows / 2 >= min_flows {
         max_flows /= 2;
     }
-    let (limit_mib, count_mib) = (limit / MIB, |flows| count_bytes(flows).div_ceil(MIB));
-    let finding = if count_bytes(max_flows) > limit {
-        let needed = count_mib(max_flows);
+    let (limit_mib, needed) = (limit / MIB, with_flows(max_flows).estimate_cold_start());
+    let remedy = format!("raise the limit to {} MiB", wanted.recommend_limit_mib());
+    let finding = if needed > limit {
         let cause = format!(
-            "the memory limit is {limit_mib} MiB, but a start after a reboot needs about {needed} MiB for {max_flows} flows"
+            "the memory limit is {limit_mib} MiB, but a start after a reboot needs about {} MiB for {max_flows} flows",
+            needed.div_ceil(MIB)
         );
         let remedy = match max_flows > MIN_FLOWS {
-            true => format!("raise the limit to {needed} MiB or more, or leave --max-flows out"),
-            false => format!("raise the limit to {needed} MiB or more"),
+            true => format!("{remedy}, or leave --max-flows out"),
+            false => remedy,
         };
         Some(Finding::about_this_node(FindingId::MemoryLimitLow, cause).with_remedy(remedy))
     } else {
         let cause = format!(
             "the flow table holds {max_flows} flows, to fit the memory limit of {limit_mib} MiB"
         );
-        let remedy = format!(
-            "for {wanted_flows} flows, raise the limit to {} MiB",
-            count_mib(wanted_flows)
-        );
-        (max_flows < wanted_flows).then(|| {
+        let remedy = format!("for {start_flows} flows, {remedy}");
+        (max_flows < start_flows).then(|| {
             Finding::about_this_node(FindingId::FlowTableReduced, cause).with_remedy(remedy)
         })
     };
@@ -164,49 +153,86 @@ fn fit_flow_table(limit: u64, other_bytes: u64, min_flows: u32, wanted_flows: u3
 mod tests {
     use super::*;
 
+    fn wanted_with(possible_cpus: u64, grown_groups: &[MapGroup]) -> Footprint {
+        Footprint {
+            grown_groups: grown_groups.iter().copied().collect(),
+            flows: 262_144,
+            possible_cpus,
+        }
+    }
+
+    /// Returns the options that the `limits` leave, and their consequences.
+    fn fit_defaults(wanted: &Footprint, limits: CgroupLimits) -> (lb_datapath::Options, Fit) {
+        let mut options = lb_datapath::Options {
+            preallocated_map_groups: [].into(),
+            ..lb_datapath::Options::default()
+        };
+        let fit = fit_into_limits(&mut options, wanted, limits, false);
+        (options, fit)
+    }
+
+    fn limit_memory(mib: u64) -> CgroupLimits {
+        CgroupLimits {
+            memory_bytes: Some(mib * MIB),
+            ..CgroupLimits::default()
+        }
+    }
+
     #[test]
     fn the_flow_table_shrinks_to_fit_unless_its_size_is_set() {
         let fit = |limit_mib: u64, min_flows| {
-            let plan = fit_flow_table(limit_mib * MIB, 80 * MIB, min_flows, 262_144);
+            let plan = fit_flow_table(limit_mib * MIB, &wanted_with(2, &[]), min_flows, 262_144);
             (plan.max_flows, plan.finding.as_ref().map(Finding::id))
         };
-        assert_eq!(fit(173, MIN_FLOWS), (262_144, None));
-        assert_eq!(
-            fit(172, MIN_FLOWS),
-            (131_072, Some(FindingId::FlowTableReduced))
+        let (reduced, low) = (
+            Some(FindingId::FlowTableReduced),
+            Some(FindingId::MemoryLimitLow),
         );
-        assert_eq!(
-            fit(100, MIN_FLOWS),
-            (32_768, Some(FindingId::FlowTableReduced))
-        );
-        assert_eq!(
-            fit(64, MIN_FLOWS),
-            (MIN_FLOWS, Some(FindingId::MemoryLimitLow))
-        );
-        assert_eq!(
-            fit(172, 262_144),
-            (262_144, Some(FindingId::MemoryLimitLow))
-        );
+        assert_eq!(fit(170, MIN_FLOWS), (262_144, None));
+        assert_eq!(fit(169, MIN_FLOWS), (131_072, reduced));
+        assert_eq!(fit(100, MIN_FLOWS), (65_536, reduced));
+        assert_eq!(fit(64, MIN_FLOWS), (MIN_FLOWS, low));
+        assert_eq!(fit(161, 262_144), (262_144, low));
+    }
+
+    #[test]
+    fn the_plan_fits_any_machine_and_the_recommended_limit_leaves_room_for_all_growth() {
+        for wanted in [
+            wanted_with(2, &[]),
+            wanted_with(17, &[MapGroup::Connections]),
+            wanted_with(256, &[MapGroup::Connections]),
+        ] {
+            for mib in (32..600).step_by(7) {
+                let (options, fit) = fit_defaults(&wanted, limit_memory(mib));
+                let planned = Footprint {
+                    flows: options.max_flows,
+                    ..wanted.clone()
+                };
+                let threads =
+                    (options.max_loader_threads as u64 - 1) * BYTES_PER_FURTHER_LOADER_THREAD;
+                let is_low =
+                    fit.finding.as_ref().map(Finding::id) == Some(FindingId::MemoryLimitLow);
+                assert_eq!(
+                    planned.estimate_cold_start() + threads > mib * MIB,
+                    is_low,
+                    "{mib}"
+                );
+                let remedy = format!("raise the limit to {} MiB", wanted.recommend_limit_mib());
+                assert!(
+                    fit.finding
+                        .is_none_or(|finding| finding.to_string().ends_with(&remedy))
+                );
+            }
+            let (_, fit) = fit_defaults(&wanted, limit_memory(wanted.recommend_limit_mib()));
+            assert!(fit.has_room_to_grow && fit.finding.is_none());
+        }
     }
 
     #[test]
     fn the_table_starts_small_only_where_it_can_grow_in_time() {
-        let find_initial_size = |limits| {
-            let mut options = lb_datapath::Options {
-                preallocated_map_groups: [].into(),
-                ..lb_datapath::Options::default()
-            };
-            let fit = fit_into_limits(&mut options, limits, false);
-            if fit.has_room_to_grow {
-                options.initial_flows
-            } else {
-                options.max_flows
-            }
-        };
-        let cpu_bytes = BYTES_PER_POSSIBLE_CPU * lb_datapath::count_possible_cpus();
-        let limit_memory = |mib| CgroupLimits {
-            memory_bytes: Some(mib * MIB + cpu_bytes),
-            ..CgroupLimits::default()
+        let find_initial_size = |limits| match fit_defaults(&wanted_with(2, &[]), limits) {
+            (options, fit) if fit.has_room_to_grow => options.initial_flows,
+            (options, _) => options.max_flows,
         };
         assert_eq!(
             [100, 200, 256].map(limit_memory).map(find_initial_size),

@@ -14,6 +14,7 @@ use lb_findings::Finding;
 use super::{
     plan::{RESET_HOLD_PERIOD, ReplicationPlan},
     protocol::ReplicaUpdate,
+    room::TakeoverRoom,
     store::ReplicaStore,
 };
 
@@ -26,6 +27,7 @@ const IMPORT_BATCH: usize = 128;
 /// VIP, so that they are in the maps before the first packet arrives.
 pub(super) struct InboundReplicas {
     store: ReplicaStore,
+    room: TakeoverRoom,
     importer: ReplicaImporter,
     tcp_reset_suppressions: TcpResetSuppression,
     owned_vips: BTreeSet<Addr>,
@@ -52,6 +54,7 @@ impl InboundReplicas {
     pub(super) fn new(importer: ReplicaImporter, reset_holds: TcpResetSuppression) -> Self {
         Self {
             store: ReplicaStore::new(importer.capacity()),
+            room: TakeoverRoom::default(),
             importer,
             tcp_reset_suppressions: reset_holds,
             owned_vips: BTreeSet::new(),
@@ -131,8 +134,16 @@ impl InboundReplicas {
         (!receipt.has_overflowed).then_some(receipt.epoch)
     }
 
-    pub(super) fn report_overflow(&self) -> Option<Finding> {
-        self.store.report_overflow(Instant::now())
+    /// Lets the flow table grow for the flows of a peer from which this node would take over.
+    pub(super) fn receive_load(&mut self, peer: String, flow_count: u32) {
+        self.room.record_load(peer, flow_count, Instant::now());
+        self.importer
+            .reserve_room_for_flows(self.room.count_flows_of_peers());
+    }
+
+    pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> + use<> {
+        let overflow = self.store.report_overflow(Instant::now());
+        overflow.into_iter().chain(self.room.report_losses())
     }
 
     fn import_replicas(&mut self, peer: &str, replicas: impl IntoIterator<Item = Replica>) {
@@ -146,6 +157,8 @@ impl InboundReplicas {
                 Err(error) => return tracing::warn!("taking over connections of {peer}: {error}"),
             }
         }
+        self.room
+            .record_losses(self.importer.take_lost_flows(), Instant::now());
     }
 
     /// Returns whether an import has changed the maps since the last call.
@@ -179,6 +192,9 @@ impl InboundReplicas {
         self.store.remove_silent_peers(Instant::now());
         self.importer
             .reserve_room_for_replicas(self.store.count_replicas());
+        self.room.expire(Instant::now());
+        self.importer
+            .reserve_room_for_flows(self.room.count_flows_of_peers());
         self.importer.switch_to_current_maps();
         self.tcp_reset_suppressions.remove_expired()
     }

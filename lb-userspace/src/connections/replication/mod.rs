@@ -12,6 +12,7 @@
 mod inbound;
 mod plan;
 pub mod protocol;
+mod room;
 mod store;
 mod stream;
 mod worker;
@@ -131,7 +132,7 @@ impl FlowReplication {
     /// Returns a finding for each reason why connections are not replicated.
     pub(super) fn list_findings(&self) -> Vec<Finding> {
         let mut findings = self.stalled_peers.borrow().clone();
-        findings.extend(lock_inbound(&self.inbound).report_overflow());
+        findings.extend(lock_inbound(&self.inbound).list_findings());
         findings
     }
 

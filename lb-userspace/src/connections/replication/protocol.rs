@@ -3,6 +3,7 @@
 //! ```text
 //! updates: 1, session (8), sequence (4), then for each entry: index (4), kind (1), fields
 //! ack:     2, session (8), sequence (4), epoch (8)
+//! load:    3, number of flows (4)
 //! ```
 //!
 //! An address is its length, 4 or 16, followed by its bytes. Datagrams of other types are ignored,
@@ -15,6 +16,7 @@ use lb_datapath::{AffinityReplica, FlowForwardingPath, FlowReplica, Replica};
 
 const UPDATES: u8 = 1;
 const ACK: u8 = 2;
+const LOAD: u8 = 3;
 
 /// The kinds of an entry in a datagram of updates.
 const REMOVED: u8 = 0;
@@ -48,6 +50,8 @@ pub enum Datagram {
     /// Confirms a datagram of updates. The number is the receiver's epoch, which changes whenever it
     /// has forgotten the sender's entries.
     Ack(DatagramId, u64),
+    /// The number of the sender's flows, including those that it does not replicate.
+    Load(u32),
 }
 
 /// Returns the start of a datagram of updates, which [`append_update`] continues.
@@ -60,6 +64,11 @@ pub fn encode_ack(id: DatagramId, epoch: u64) -> Vec<u8> {
     let mut out = encode_header(ACK, id);
     out.extend(epoch.to_be_bytes());
     out
+}
+
+/// Returns the datagram that tells a recipient for how many flows it should have room.
+pub fn encode_load(flow_count: u32) -> Vec<u8> {
+    [LOAD].into_iter().chain(flow_count.to_be_bytes()).collect()
 }
 
 fn encode_header(kind: u8, id: DatagramId) -> Vec<u8> {
@@ -123,6 +132,9 @@ fn append_endpoint(out: &mut Vec<u8>, (addr, port): (Addr, Port)) {
 pub fn decode_datagram(payload: &[u8]) -> Option<Datagram> {
     let mut reader = Reader(payload);
     let [kind] = reader.read_bytes()?;
+    if kind == LOAD {
+        return reader.read_u32().map(Datagram::Load);
+    }
     let id = DatagramId {
         session: u64::from_be_bytes(reader.read_bytes()?),
         sequence: reader.read_u32()?,

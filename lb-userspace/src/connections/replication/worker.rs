@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use lb_common::config::INITIAL_FLOWS;
 use lb_datapath::{
     DatapathError, FlowForwardingPath, FlowReplica, Replica, ReplicaExporter, ServiceSnapshot,
 };
@@ -39,6 +40,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 /// second. The rate is limited because the same thread sends the gossip heartbeats.
 const BURST_INTERVAL: Duration = Duration::from_millis(20);
 const DATAGRAMS_PER_BURST: u32 = 30;
+/// The number of flows from which the recipients learn of it, so that their tables grow before a failover.
+const MIN_REPORTED_FLOWS: u32 = INITIAL_FLOWS as u32 / 8;
 /// Maximum time for which the thread holds the lock on the peers' entries while it writes them into the
 /// BPF maps. The agent's main loop needs the same lock.
 const MAX_IMPORT_LOCK_TIME: Duration = Duration::from_millis(2);
@@ -229,6 +232,9 @@ impl Worker {
                     stream.on_ack(id, epoch, Instant::now());
                 }
             }
+            Some(Datagram::Load(flow_count)) => {
+                lock_inbound(&self.inbound).receive_load(peer, flow_count)
+            }
             None => tracing::debug!("ignoring an unknown message from node {peer}"),
         }
     }
@@ -260,6 +266,18 @@ impl Worker {
             {
                 stream.record_change(index, vip.is_some_and(|vip| vips.contains(&vip)));
             }
+        }
+        let flow_count = self.exporter.estimate_flow_count();
+        for peer in self
+            .streams
+            .keys()
+            .filter(|_| flow_count >= MIN_REPORTED_FLOWS)
+        {
+            send_to_peer(
+                &self.outbox,
+                peer.clone(),
+                protocol::encode_load(flow_count),
+            );
         }
         self.forwarded_packet_count_at_last_scan = packets;
         self.scan_allowed_at = Instant::now() + started_at.elapsed() * SCAN_PAUSE_FACTOR;

@@ -37,10 +37,10 @@ fn the_flow_table_fits_the_limit_and_a_limit_that_a_reboot_would_break_stops_the
         &["64 MiB", "raise the limit to"],
     );
 
-    // The figure in the remedy suffices for a cold start.
-    let remedy = String::from_utf8_lossy(&probe.stderr).into_owned();
-    let needed = remedy
-        .split("raise the limit to ")
+    // The figure in the cause suffices for a cold start.
+    let message = String::from_utf8_lossy(&probe.stderr).into_owned();
+    let needed = message
+        .split("needs about ")
         .nth(1)
         .and_then(|rest| rest.split(' ').next());
     for (mib, is_reduced) in [(needed.unwrap().parse().unwrap(), true), (256, false)] {

@@ -24,6 +24,7 @@ mod names;
 mod reports;
 mod retries;
 mod return_paths;
+mod room;
 mod routed;
 mod time_wait;
 mod wildcards;

@@ -21,12 +21,48 @@ pub(crate) struct ConnectionState {
     /// backend.
     pub(crate) client_rst: bool,
     pub(crate) backend_rst: bool,
-    /// Whether the entry was created by a TCP segment other than the initial SYN.
+    /// Whether the entry was created by a TCP segment other than the initial SYN. For datagrams, the same flag says that
+    /// the first reply is not the last.
     pub(crate) inferred: bool,
 }
 
 impl ConnectionState {
-    pub(crate) fn after_client_packet(mut self, flags: u8) -> Self {
+    pub(crate) fn of_first_packet(flags: u8) -> Self {
+        Self::default().with_client_flags(flags)
+    }
+
+    /// Returns the state after a further packet of the client. The second datagram before any reply makes another reply
+    /// due, and the third an unknown number. One after a reply ends the counting.
+    pub(crate) fn after_client_packet(self, flags: u8) -> Self {
+        let mut state = self.with_client_flags(flags);
+        if flags == 0 && self.is_first_datagram_on_its_way() {
+            state.client_confirmed = false;
+        } else if flags == 0 {
+            state.client_confirmed |= self.inferred;
+            state.inferred = !self.replied;
+        }
+        state
+    }
+
+    fn is_first_datagram_on_its_way(self) -> bool {
+        self.client_confirmed && !self.replied && !self.inferred
+    }
+
+    /// Returns the state after XDP has left a datagram to TC, which must end with the same count.
+    pub(crate) fn without_count_of_datagram(mut self, is_reply: bool) -> Self {
+        if self.client_confirmed || self.replied != is_reply {
+            return self;
+        }
+        match (is_reply, self.inferred) {
+            (false, false) => self.client_confirmed = true,
+            (false, true) => self.inferred = false,
+            (true, false) => self.inferred = true,
+            (true, true) => self.replied = false,
+        }
+        self
+    }
+
+    fn with_client_flags(mut self, flags: u8) -> Self {
         self.client_fin |= flags & FIN != 0;
         self.client_rst = flags & RST != 0;
         self.client_confirmed |=
@@ -37,6 +73,12 @@ impl ConnectionState {
     pub(crate) fn after_backend_packet(mut self, flags: u8) -> Self {
         self.backend_fin |= flags & FIN != 0;
         self.backend_rst = flags & RST != 0;
+        self.inferred |= flags == 0 && self.is_first_datagram_on_its_way();
+        if flags == 0 && self.replied && !self.client_confirmed {
+            // This is either the reply that was due, or the first of an unknown number.
+            self.client_confirmed = !self.inferred;
+            self.inferred = !self.inferred;
+        }
         self.replied = true;
         self
     }
@@ -44,7 +86,7 @@ impl ConnectionState {
     /// Returns the state after a client's packet on a flow whose replies are not tracked. Any
     /// packet except an initial SYN implies that the backend has replied, and a FIN that it closes too.
     pub(crate) fn after_client_packet_one_way(self, flags: u8) -> Self {
-        let mut state = self.after_client_packet(flags);
+        let mut state = self.with_client_flags(flags);
         state.replied |= is_not_initial_syn(flags);
         state.backend_fin |= flags & FIN != 0;
         state
@@ -52,8 +94,8 @@ impl ConnectionState {
 
     /// Returns whether the backend has replied and the client has sent a further packet, like
     /// conntrack's ASSURED flag.
-    pub(crate) fn is_assured(self) -> bool {
-        self.replied && self.client_confirmed
+    pub(crate) fn is_assured(self, is_tcp: bool) -> bool {
+        self.replied && self.client_confirmed && (is_tcp || !self.inferred)
     }
 
     pub(crate) fn is_reset(self) -> bool {

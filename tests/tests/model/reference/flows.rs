@@ -27,6 +27,24 @@ impl ModelState {
         self.frontends.get(&(destination, packet.protocol)).copied()
     }
 
+    /// Takes back the count of a datagram with SNAT that XDP leaves to TC.
+    pub(super) fn uncount_datagram(&mut self, packet: &Packet, now: u32) {
+        let reply = self.replies.get(&packet.tuple());
+        let client = reply.map_or(packet.tuple(), |reply| reply.client_tuple);
+        let is_counted = packet.protocol != TCP
+            && (reply.is_none() || packet.fragment != FragmentPosition::NonFirst);
+        if let Some(flow) = self
+            .flows
+            .get_mut(&client)
+            .filter(|flow| is_counted && flow.snat.is_some())
+        {
+            let state = flow.state.without_count_of_datagram(reply.is_some());
+            if state != flow.state {
+                (flow.state, flow.expiry_tick) = (state, now + state.idle_timeout_ticks(false));
+            }
+        }
+    }
+
     /// Looks up the reply entry for a backend's packet and refreshes the flow's state and expiry.
     pub(super) fn lookup_and_refresh_reply(
         &mut self,
@@ -35,7 +53,9 @@ impl ModelState {
     ) -> Option<ReplyEntry> {
         let reply = *self.replies.get(&packet.tuple())?;
         let flags = packet.tcp_flags();
-        if flags & (SYN | FIN | RST) == 0 && reply.can_skip_refresh(now) {
+        if flags & (SYN | FIN | RST) == 0 && reply.can_skip_refresh(now)
+            || packet.fragment == FragmentPosition::NonFirst
+        {
             return Some(reply);
         }
         let flow = self.flows.get_mut(&reply.client_tuple)?;
@@ -56,7 +76,9 @@ impl ModelState {
         let skip_refresh_until = match (flow.state.is_closing(), packet.protocol == TCP) {
             (true, _) => ReplyEntry::expired_refresh_deadline(now),
             (false, true) => now + 64,
-            (false, false) => now + 16,
+            (false, false) if flow.state.is_assured(false) => now + 16,
+            (false, false) if flow.state.client_confirmed => now,
+            (false, false) => ReplyEntry::expired_refresh_deadline(now),
         };
         let refreshed = ReplyEntry {
             skip_refresh_until: skip_refresh_until & 0xff_ffff,

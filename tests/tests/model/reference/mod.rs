@@ -199,6 +199,11 @@ pub(crate) fn process_frame(
         Hook::TcEgress => decide_egress(state, input, &mut packet),
         _ => decide_ingress(state, input, &mut packet, program_flows),
     };
+    if matches!(decision, Err(EarlyExit::Verdict(Verdict::LeftToTc)))
+        && input.device.has_native_xdp(input.variant)
+    {
+        state.uncount_datagram(&packet, input.now);
+    }
     let result = decision.and_then(|(verdict, plan)| {
         let next_hop = route_response(input, &packet, &plan)?;
         let (mut frame, packet) =

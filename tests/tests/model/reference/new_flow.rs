@@ -184,7 +184,7 @@ impl ModelState {
             origin: Origin::External,
             backend_id: id,
             snat: None,
-            state: ConnectionState::default().after_client_packet(packet.tcp_flags()),
+            state: ConnectionState::of_first_packet(packet.tcp_flags()),
             expiry_tick: 0,
         };
         flow.state.inferred = packet.protocol == TCP && !packet.is_initial_syn();

@@ -52,7 +52,10 @@ impl ModelState {
             flow.backend_id == POD_IP_BACKEND_ID && now <= flow.expiry_tick && !reopens
         });
         let mut flow = if let Some(flow) = existing {
-            *flow
+            Flow {
+                state: flow.state.after_client_packet(packet.tcp_flags()),
+                ..*flow
+            }
         } else {
             let is_new =
                 !tcp || packet.is_initial_syn() && !self.has_open_pod_ip_connection(&reply, now);
@@ -87,7 +90,7 @@ impl ModelState {
                 origin: Origin::External,
                 backend_id: POD_IP_BACKEND_ID,
                 snat: Some((packet.src, port)),
-                state: ConnectionState::default(),
+                state: ConnectionState::of_first_packet(packet.tcp_flags()),
                 expiry_tick: 0,
             };
             self.insert_flow(
@@ -98,7 +101,6 @@ impl ModelState {
             );
             flow
         };
-        flow.state = flow.state.after_client_packet(packet.tcp_flags());
         flow.expiry_tick = now + flow.state.idle_timeout_ticks(tcp);
         self.flows.insert(tuple, flow);
         store_fragment_ports(self, packet, now);

@@ -368,7 +368,8 @@ impl ModelState {
         let owner_flow = self.flows[&owner];
         let closed = owner_flow.state.is_reset() && !owner_flow.is_rejected_handshake()
             || policy >= EvictPolicy::Closed && owner_flow.state.is_closed();
-        let unassured = policy == EvictPolicy::Unassured && !owner_flow.state.is_assured();
+        let unassured =
+            policy == EvictPolicy::Unassured && !owner_flow.state.is_assured(owner.protocol == TCP);
         let is_evictable = owner.protocol == TCP && closed || unassured;
         !is_evictable && now <= owner_flow.expiry_tick
     }

@@ -170,6 +170,13 @@ impl ReplicaExporter {
         Ok(packets)
     }
 
+    /// Estimates the number of flows at the last scan, including those without a replica.
+    pub fn estimate_flow_count(&self) -> u32 {
+        self.maps
+            .flow_tables
+            .estimate_flow_count(self.last_scan_tick)
+    }
+
     /// Makes the next scan count the datagram flows with a recent packet as long-lived. Call it after a time
     /// without scans: two scans need over a second to tell, and an address can move sooner.
     pub const fn record_missed_scans(&mut self) {
@@ -322,7 +329,7 @@ impl ReplicaExporter {
         };
         // Most datagram flows are one request and one reply. Without the replies in sight, only the
         // passing of time tells the others apart.
-        let is_long_lived = flow.state.contains(FlowState::CONFIRMED)
+        let is_long_lived = flow.state.is_assured(false)
             && (stored.reply_tuple.is_some()
                 || FlowVersion::from_word(version).has_refreshed_idle_timer);
         (is_tcp || is_long_lived).then(|| FlowReplica {

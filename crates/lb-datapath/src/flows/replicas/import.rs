@@ -8,14 +8,15 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, Flow, FlowState, ForwardingMode, Frontend, Port,
-    ServiceClient, SessionAffinityEntry, Slot, Tuple, affinity_link::ServiceBackend, flow, hash,
+    ServiceClient, SessionAffinityEntry, Setting, Slot, Tuple, affinity_link::ServiceBackend,
+    eviction::EvictionClass, flow, hash,
 };
 use lb_compile::{flow_failures::NodesDroppingDatagrams, image};
 use lb_linux::net;
@@ -28,6 +29,7 @@ use crate::{
         flow_tables::{NewFlow, StoredFlow},
         shared::{CurrentMaps, MapSet},
     },
+    resize::PeerDemand,
     services::{caches::snat_cache_offset_and_words, drain_window::slot_range},
 };
 
@@ -47,7 +49,7 @@ pub struct ReplicaImporter {
     maps: MapSet,
     /// The number of entries that the flow table can grow to.
     max_flow_table_capacity: u32,
-    expected_failover_replica_count: Arc<AtomicUsize>,
+    peer_demand: Arc<PeerDemand>,
     slot_update_counter: Arc<AtomicU64>,
     flow_hash_seed: u64,
     services: ServiceSnapshot,
@@ -56,6 +58,8 @@ pub struct ReplicaImporter {
     former_node_addresses: BTreeSet<Addr>,
     nodes_dropping_datagrams: NodesDroppingDatagrams,
     has_logged_conntrack_insert_failure: bool,
+    /// The flows that imports have lost since [`Self::take_lost_flows`].
+    lost_flows: Vec<Tuple>,
 }
 
 impl Flows<'_> {
@@ -66,9 +70,7 @@ impl Flows<'_> {
             current_maps: self.current_maps.clone(),
             maps: self.services.maps.clone(),
             max_flow_table_capacity: self.services.max_flow_table_capacity(),
-            expected_failover_replica_count: Arc::clone(
-                &self.map_resize_state.failover_import_entry_count,
-            ),
+            peer_demand: Arc::clone(&self.map_resize_state.peer_demand),
             slot_update_counter: self
                 .services
                 .cached_map_state
@@ -79,6 +81,7 @@ impl Flows<'_> {
             former_node_addresses: BTreeSet::new(),
             nodes_dropping_datagrams: NodesDroppingDatagrams::default(),
             has_logged_conntrack_insert_failure: false,
+            lost_flows: Vec::new(),
         }
     }
 }
@@ -111,8 +114,18 @@ impl ReplicaImporter {
     /// Records how many flow entries and session affinities of other nodes this node would import in a
     /// failover, so that the maps grow before one happens.
     pub fn reserve_room_for_replicas(&self, count: usize) {
-        self.expected_failover_replica_count
-            .store(count, Ordering::Relaxed);
+        self.peer_demand.replicas.store(count, Ordering::Relaxed);
+    }
+
+    /// Records how many flows the nodes have from which this one would take over. Most short flows have no replica, but
+    /// as many new ones arrive after a failover.
+    pub fn reserve_room_for_flows(&self, count: usize) {
+        self.peer_demand.flows.store(count, Ordering::Relaxed);
+    }
+
+    /// Returns the flows that have found no room since the last call, and the idle connections that have given way.
+    pub fn take_lost_flows(&mut self) -> Vec<Tuple> {
+        std::mem::take(&mut self.lost_flows)
     }
 
     /// Writes another node's flow entry or session affinity into the maps, unless this node's own entry
@@ -299,8 +312,9 @@ impl ReplicaImporter {
         }
     }
 
-    fn insert_flow(&self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
+    fn insert_flow(&mut self, new: &NewFlow, replica: &FlowReplica, now: u32) -> bool {
         let tables = &self.maps.flow_tables;
+        let may_grow = self.maps.read_setting(Setting::FlowTableMayGrow) != 0;
         let reply = (new.tuple_after_nat.protocol != 0).then(|| new.tuple_after_nat.reversed());
         let names_former_address = |stored: &StoredFlow| {
             let node = stored.serving_node();
@@ -317,10 +331,24 @@ impl ReplicaImporter {
             }) {
                 return false;
             }
-            if existing.all(|stored| tables.remove(stored)) && tables.insert(new, now).is_some() {
+            if !existing.all(|stored| self.maps.remove_flow(stored, now)) {
+                continue;
+            }
+            // An imported flow has lasted, so unlike a new datagram flow it does not wait for a larger table.
+            if let Some((cost, stored)) = tables.find_flow_to_evict(&new.tuple, now)
+                && cost.is_acceptable(false, may_grow)
+                && self.maps.remove_flow(&stored, now)
+                && cost.is_in_class(EvictionClass::Idle)
+            {
+                self.lost_flows.push(stored.tuple);
+            }
+            if tables.insert(new, now).is_some() {
                 self.flag_slot_for_flow_table_lookup(new);
                 return true;
             }
+        }
+        if tables.get(&new.tuple).is_none() {
+            self.lost_flows.push(new.tuple);
         }
         false
     }
@@ -423,7 +451,7 @@ fn should_replica_replace_entry(
     stored: &StoredFlow,
     now: u32,
 ) -> bool {
-    let is_inferred = |state: FlowState| state.contains(FlowState::INFERRED);
+    let is_inferred = |state: FlowState| replica.is_tcp() && state.contains(FlowState::INFERRED);
     let names_no_node =
         stored.flow.backend == BackendId::PREVIOUS_OWNER && stored.serving_node().is_none();
     if stored.flow.is_expired(now) || names_no_node {
@@ -437,7 +465,7 @@ fn should_replica_replace_entry(
         (new.backend, new.snat_port) != (stored.flow.backend, stored.flow.snat_port);
     let is_open_elsewhere = (stored.flow.state.is_closing() && has_other_backend
         || replica.is_tcp() && stored.flow.state.awaits_client())
-        && replica.state.is_established()
+        && replica.state.is_established(replica.is_tcp())
         && replica.idle_ticks <= MAX_IDLE_TICKS_WHILE_OPEN;
     !is_inferred(replica.state) && (is_inferred(stored.flow.state) || is_later || is_open_elsewhere)
 }

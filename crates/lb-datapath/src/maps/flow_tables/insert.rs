@@ -1,7 +1,9 @@
 //! Inserts flows from userspace, with the same locking protocol as the BPF programs.
 
 use lb_common::{
-    Flow, FlowTuples, PackedTableEntry, ReverseNatData, Tuple, flow,
+    Flow, FlowTuples, PackedTableEntry, Protocol, ReverseNatData, Tuple,
+    eviction::EvictionCost,
+    flow,
     flow_table::{BucketLayout, HashedTuple, WAYS},
 };
 
@@ -26,6 +28,30 @@ impl FlowTables {
         let mut flows =
             entries.filter_map(|index| self.read_flow(self.replies.read_entry(index).0[1] as u32));
         flows.find(|stored| stored.reply_tuple == Some(*reply))
+    }
+
+    /// Returns the flow that a new one with the tuple `client` would evict at tick `now`, and the cost of that. Returns
+    /// `None` if an entry is free.
+    pub(crate) fn find_flow_to_evict(
+        &self,
+        client: &Tuple,
+        now: u32,
+    ) -> Option<(EvictionCost, StoredFlow)> {
+        let key = self.flows.hash_tuple(client, self.hash_secret.get(0));
+        if candidate_indices(key)
+            .any(|index| self.flows.read_first_word_of_entry(index) == PackedTableEntry::FREE)
+        {
+            return None;
+        }
+        let flows = candidate_indices(key).filter_map(|index| self.read_flow(index));
+        let with_cost = flows.map(|stored| {
+            let is_tcp = stored.tuple.protocol == Protocol::Tcp as u8;
+            (
+                EvictionCost::of_flow(&stored.flow, is_tcp, true, now),
+                stored,
+            )
+        });
+        with_cost.min_by_key(|(cost, _)| *cost)
     }
 
     /// Inserts a flow into a free entry, or in place of a flow that has expired at tick `now`.

@@ -166,6 +166,31 @@ fn a_retried_client_uses_one_unit_of_a_limit_and_a_frontend_without_a_rule_asks_
 }
 
 #[test]
+fn a_flood_from_a_banned_address_costs_few_questions_and_delays_no_other_client() {
+    let hosts = Hosts::build();
+    hosts.set_firewall(NODE, "ip saddr != 192.168.56.103 tcp dport 80 accept");
+    let agent = hosts.start_agent(
+        &format!("services: [{{frontend: '{VIP}:80', backends: [192.168.56.102:8080]}}]"),
+        &["--half-open-limit", "20"],
+    );
+    hosts.wait_until_served(CLIENT, &format!("tcp {VIP} 80 9"));
+    let (questions_before, mut syn_count) = (count_questions(&agent), 0);
+    for _ in 0..10 {
+        let send_syns = || {
+            let timeout = Duration::from_micros(1);
+            (0..100)
+                .filter(|_| probe::connect_in_current_netns(0, (VIP, 80).into(), timeout).is_err())
+                .count()
+        };
+        syn_count += hosts.lab.netns(FAR).run_inside(send_syns).unwrap() as u64;
+        assert_eq!(hosts.try_connect(CLIENT, (VIP, 80)), None);
+    }
+    assert_eq!(syn_count, 1_000);
+    let questions = count_questions(&agent) - questions_before;
+    assert!((30..syn_count / 2).contains(&questions), "{questions}");
+}
+
+#[test]
 fn a_port_that_a_container_engine_publishes_too_stays_with_the_service() {
     let hosts = Hosts::build_from(Topology::with_node_count(3).with_ip_forwarding());
     hosts.connect_vpn(1500);

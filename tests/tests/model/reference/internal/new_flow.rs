@@ -231,7 +231,7 @@ impl ModelState {
             sport,
             ..after_dnat
         };
-        let mut state = ConnectionState::default().after_client_packet(packet.tcp_flags());
+        let mut state = ConnectionState::of_first_packet(packet.tcp_flags());
         state.inferred = self.is_excluded_from_retries(packet, service_index);
         let flow = Flow {
             origin,

@@ -1,0 +1,89 @@
+//! Estimates the memory that the agent and its maps take, so that it never tries what the limit of its cgroup forbids.
+//! An allocation that fails is harmless, but the kernel kills an agent whose heap meets the limit at that moment.
+
+use std::collections::BTreeSet;
+
+use crate::maps::{capacity::count_possible_cpus, spec::MapGroup};
+
+/// The bytes of a mebibyte, the unit in which limits are reported.
+pub const MIB: u64 = 1 << 20;
+/// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.
+const BYTES_AT_START: u64 = 68 * MIB;
+/// The memory of each run of the verifier beside the first.
+pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 24 * MIB;
+/// The memory of the running programs and their own maps, while a resize or a restart loads others.
+const BYTES_OF_REPLACED_PROGRAMS: u64 = 8 * MIB;
+const BYTES_PER_POSSIBLE_CPU: u64 = 400_000;
+const BYTES_PER_FLOW: u64 = 370;
+
+/// The sizes that decide how much memory the maps take.
+#[derive(Clone, Debug)]
+pub struct Footprint {
+    /// The groups of maps that have their largest size. The flow table counts by `flows` instead.
+    pub grown_groups: BTreeSet<MapGroup>,
+    /// The number of flows for which the flow table is sized.
+    pub flows: u32,
+    /// The number of CPUs for which the kernel allocates the per-CPU maps.
+    pub possible_cpus: u64,
+}
+
+impl Footprint {
+    /// Returns the footprint of a start on this machine with the `preallocated` groups, and those that it needs anyway.
+    pub fn on_this_machine(preallocated: &BTreeSet<MapGroup>, flows: u32) -> Self {
+        Self {
+            grown_groups: preallocated
+                .iter()
+                .copied()
+                .chain(MapGroup::find_preallocated_for_cpus())
+                .collect(),
+            flows,
+            possible_cpus: count_possible_cpus(),
+        }
+    }
+
+    /// Returns the bytes that a start after a reboot needs.
+    pub fn estimate_cold_start(&self) -> u64 {
+        let growth = self
+            .grown_groups
+            .iter()
+            .map(|group| group.estimate_growth());
+        BYTES_AT_START
+            + BYTES_PER_POSSIBLE_CPU * self.possible_cpus
+            + BYTES_PER_FLOW * u64::from(self.flows)
+            + growth.sum::<u64>()
+    }
+
+    /// Returns the bytes that a restart needs, or a resize to this footprint beside a replaced table for `replaced_flows`.
+    pub fn estimate_reload(&self, replaced_flows: u32) -> u64 {
+        self.estimate_cold_start()
+            + BYTES_OF_REPLACED_PROGRAMS
+            + BYTES_PER_FLOW * u64::from(replaced_flows)
+    }
+
+    /// Returns the bytes with which the flow table can grow to this footprint. The table before the last has at most half
+    /// its size.
+    pub fn estimate_growth_of_flow_table(&self) -> u64 {
+        self.estimate_reload(self.flows / 2)
+    }
+
+    /// Returns a limit in MiB under which every map can grow, the flow table up to `self.flows`, and the agent can restart.
+    pub fn recommend_limit_mib(&self) -> u64 {
+        let largest = Self {
+            grown_groups: MapGroup::ALL.into(),
+            ..self.clone()
+        };
+        largest.estimate_growth_of_flow_table().div_ceil(MIB)
+    }
+}
+
+impl MapGroup {
+    /// Returns the bytes that the group takes beyond its initial size, apart from the flow table.
+    const fn estimate_growth(self) -> u64 {
+        MIB * match self {
+            Self::Flows => 0,
+            Self::Connections => 32,
+            Self::Services => 36,
+            Self::Slots => 14,
+        }
+    }
+}
