@@ -36,8 +36,8 @@ pub fn lock_flow_to_evict(
 ) -> Option<TableEntrySnapshot> {
     let start_way = table::start_position_in_bucket(key);
     let cheapest = table::branchless_min(
-        naru_find_cheapest_flow(key.first_bucket, start_way, now),
-        naru_find_cheapest_flow(key.second_bucket, start_way, now),
+        find_cheapest_flow(key.first_bucket, start_way, now),
+        find_cheapest_flow(key.second_bucket, start_way, now),
     );
     let (cost, index) = (
         EvictionCost((cheapest >> COST_SHIFT) as u32),
@@ -54,13 +54,12 @@ pub fn lock_flow_to_evict(
     (is_still_cheapest && table::try_lock_entry(permit, &FLOWS, found)).then_some(found)
 }
 
-/// The position of the cost in the result of [`naru_find_cheapest_flow`].
+/// The position of the cost in the result of [`find_cheapest_flow`].
 const COST_SHIFT: u32 = u32::BITS + WAYS.ilog2();
 
 /// Returns the cost of the cheapest flow in `bucket`, above its distance from `start_way` and its index.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_find_cheapest_flow(bucket: u32, start_way: u32, now: u32) -> u64 {
+#[inline(always)]
+fn find_cheapest_flow(bucket: u32, start_way: u32, now: u32) -> u64 {
     let mut cheapest = u64::MAX >> 1;
     let Some(entries) = FLOWS.get_ptr(bucket) else {
         return cheapest;

@@ -28,7 +28,7 @@ use crate::{
     permit::{WritePermit, global_function_with_permit},
     support::{
         block, clock, counters,
-        scratch::{Scratch, TrackedDirections},
+        scratch::{Scratch, StatsDirection, TrackedDirections},
         workspace::Workspace,
     },
 };
@@ -340,33 +340,31 @@ pub fn update_flow_state_and_timeout(
     is_updated
 }
 
-/// Takes back the count of a datagram if `outcome` says that XDP leaves it to TC, which counts it again. `verdict` is the
-/// one that the packet would have had.
+/// Takes back the count of a datagram if XDP ends with a `verdict` that leaves it to TC, which counts it again. Returns that
+/// verdict.
 #[inline(always)]
-pub fn uncount_datagram_if_left_to_tc(ctx: Context<'_>, verdict: Verdict, outcome: Verdict) {
+pub fn uncount_datagram_if_left_to_tc(ctx: Context<'_>, verdict: Verdict) -> Verdict {
     if ctx.hook == Hook::Xdp
-        && outcome == Verdict::LeftToTc
+        && verdict == Verdict::LeftToTc
         && let Some(permit) = ctx.write_permit()
     {
-        naru_xdp_uncount_datagram(permit, verdict as u32);
+        naru_xdp_uncount_datagram(permit);
     }
+    verdict
 }
 
 global_function_with_permit!(
-    fn naru_xdp_uncount_datagram(permit: WritePermit, verdict: u32) -> u32 {
-        let Ok(Workspace { headers, .. }) = Workspace::for_hook(permit, Hook::Xdp) else {
+    fn naru_xdp_uncount_datagram(permit: WritePermit) -> u32 {
+        let Ok(Workspace { headers, scratch }) = Workspace::for_hook(permit, Hook::Xdp) else {
             return 0;
         };
-        let is_reply = verdict == Verdict::ReplyNat as u32;
+        let direction = scratch.pending_stats.direction;
+        let is_reply = direction == StatsDirection::Reply as u32;
         let found = match is_reply {
-            _ if headers.is_tcp() => None,
-            true if headers.fragment_kind != FragmentKind::Later => {
-                entry::find_flow_by_reply(&headers.tuple)
-            }
-            false if verdict == Verdict::ForwardNat as u32 => {
-                entry::find_flow_entry(&headers.tuple)
-            }
-            _ => None,
+            _ if headers.is_tcp() || direction == StatsDirection::Uncounted as u32 => None,
+            true if headers.fragment_kind == FragmentKind::Later => None,
+            true => entry::find_flow_by_reply(&headers.tuple),
+            false => entry::find_flow_entry(&headers.tuple),
         };
         let Some((found, _)) = found else {
             return 0;

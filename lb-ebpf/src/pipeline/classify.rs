@@ -47,6 +47,7 @@ pub fn classify_ingress(
     scratch: &mut Scratch,
 ) -> Result<PacketPlan, Verdict> {
     scratch.new_flow.tracked_directions = TrackedDirections::Untracked as u32;
+    scratch.pending_stats.direction = StatsDirection::Uncounted as u32;
     if headers.payload_kind == PayloadKind::NeighbourDiscovery {
         return arp_ndp::plan_ndp_response(ctx, headers, scratch);
     }
@@ -101,11 +102,7 @@ pub fn classify_ingress(
                     service,
                     backend,
                 );
-                let plan = plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
-                if let Err(outcome) = plan {
-                    flow::uncount_datagram_if_left_to_tc(ctx, Verdict::ReplyNat, outcome);
-                }
-                return plan;
+                return plan_return_to_client(ctx.hook, origin, Verdict::ReplyNat);
             }
             if usage.contains(AddressRoles::VIP) {
                 let frontend = &mut Frontend::new(

@@ -21,9 +21,9 @@ use crate::{
 #[inline(always)]
 pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan, Verdict> {
     let mut plan = match entry {
-        SlowPathEntry::Parse => {
-            stage::classify_ingress(ctx).map_err(|verdict| pass_if_address_is_back(ctx, verdict))?
-        }
+        SlowPathEntry::Parse => stage::classify_ingress(ctx)
+            .map_err(|verdict| flow::uncount_datagram_if_left_to_tc(ctx, verdict))
+            .map_err(|verdict| pass_if_address_is_back(ctx, verdict))?,
         SlowPathEntry::LookupFlow => SlowPathStep::LookupFlow.into_intermediate_plan(),
     };
     if plan.next_step == SlowPathStep::LookupFlow {
@@ -68,11 +68,8 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         }
     }
     if plan.next_step.needs_next_hop() {
-        let resolved = stage::resolve_next_hop(ctx, plan);
-        if let Err(outcome) = resolved {
-            flow::uncount_datagram_if_left_to_tc(ctx, plan.verdict, outcome);
-        }
-        plan = resolved?;
+        plan = stage::resolve_next_hop(ctx, plan)
+            .map_err(|verdict| flow::uncount_datagram_if_left_to_tc(ctx, verdict))?;
     }
     // Look up the scratch memory again: no reference to it may be held while a stage runs.
     let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;

@@ -23,6 +23,9 @@ const ENTRIES_SCANNED_PER_SECOND: u32 = 1 << 16;
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which a warning stays after the last drop or eviction.
 const LOSS_WARNING_PERIOD: Duration = Duration::from_secs(300);
+/// Two CPUs that race for one entry cause the verdict `table_full` in a table with plenty of room, but not more often
+/// than this between two scans.
+const MAX_RACES_PER_SCAN: u64 = 1_000;
 /// The state of a TCP connection whose eviction the operator must know of.
 const ESTABLISHED: &str = "established";
 
@@ -107,7 +110,9 @@ impl FlowTableMonitor {
         let evictions = &counters.evictions_by_state;
         let evicted = evictions.get(ESTABLISHED).copied().unwrap_or_default();
         let evicted = self.evicted_connections.update(evicted, now);
+        let earlier_drops = self.table_full_drops.recent_loss_count;
         let table_full_drops = self.table_full_drops.update(counters.table_full_drops, now);
+        let new_table_full_drops = table_full_drops.saturating_sub(earlier_drops);
         let snat_port_exhaustion_drops = self
             .snat_port_exhaustion_drops
             .update(counters.snat_port_exhaustion_drops, now);
@@ -143,9 +148,8 @@ impl FlowTableMonitor {
             findings
                 .push(finding.with_evidence(format!("{} of {} are in use", ports.used, ports.max)));
         }
-        // Two CPUs that race for one entry cause the same verdict in a table with plenty of room.
-        let was_full =
-            (self.findings.iter()).any(|finding| finding.id() == FindingId::FlowTableFull);
+        let was_full = new_table_full_drops > MAX_RACES_PER_SCAN
+            || (self.findings.iter()).any(|finding| finding.id() == FindingId::FlowTableFull);
         let losses = [
             (
                 FindingId::FlowTableFull,
@@ -288,6 +292,24 @@ mod tests {
                 expected[expired..]
             );
         }
+    }
+
+    #[test]
+    fn drops_in_a_table_with_few_established_flows_are_reported_unless_races_explain_them() {
+        let mut monitor = FlowTableMonitor::default();
+        let usage = FlowTableUsage {
+            max_flows: 100,
+            ..FlowTableUsage::default()
+        };
+        let finding_counts = [0, 900, 1_800, 9_000].map(|table_full_drops| {
+            let counters = LossCounters {
+                table_full_drops,
+                ..LossCounters::default()
+            };
+            monitor.evaluate_scan(&usage, &counters, &MapImage::default(), Instant::now());
+            monitor.list_findings().count()
+        });
+        assert_eq!(finding_counts, [0, 0, 0, 1]);
     }
 
     #[test]
