@@ -171,7 +171,7 @@ impl MapEntryShortage {
                  many backends share one; use port ranges in place of single ports"
             }
             Self::Growth => {
-                "it is not served on this node, or not at its new addresses, because the maps are full"
+                "it is not served on this node, or not at its new addresses, because the maps are full and cannot grow"
             }
         }
     }

@@ -117,8 +117,18 @@ fn try_udp_port(headers: &Headers, attempt: u32, scratch: &mut Scratch) -> bool 
     let evict_policy =
         u32::from(attempt >= PORT_ATTEMPTS_BEFORE_EVICTING_ACTIVE) * EvictPolicy::Unassured as u32;
     entry::is_udp_port_available(headers, now, may_evict, scratch)
-        && !eviction::is_port_held(&scratch.with_compiler_barrier().reply_tuple, now)
+        && !is_port_held_against_search(attempt, scratch.with_compiler_barrier())
         && try_take_port_from_host(headers, evict_policy, scratch.with_compiler_barrier())
+}
+
+/// Returns whether a hold rules out the port of this attempt. A socket of the host keeps the port that it has chosen, because
+/// the hold may be for another port with the same index.
+#[inline(always)]
+fn is_port_held_against_search(attempt: u32, scratch: &Scratch) -> bool {
+    eviction::is_port_held(
+        &scratch.reply_tuple,
+        scratch.classification.arrival_time_ticks,
+    ) && (attempt != 0) | (scratch.port_search.is_for_host == 0)
 }
 
 /// Returns whether [`Scratch::reply_tuple`] is free of connections that are not flows: the host's own, and those to a

@@ -35,8 +35,10 @@ pub(crate) struct AppliedState {
     /// The last time at which the BPF maps newly ran out of entries for a service. The retry delay
     /// grows from then on.
     map_entry_shortage_began_at: Instant,
-    /// The capacities to which `bpf_map_contents` keeps, and the reason if a map cannot grow.
-    map_limits: (MapLimits, Option<String>),
+    /// The capacities to which `bpf_map_contents` keeps.
+    map_limits: MapLimits,
+    /// The remedy if those are reduced.
+    growth_remedy: Option<String>,
     /// The time at which this agent last applied a configuration to the maps.
     pub(crate) applied_at: Option<Instant>,
     /// The time at which the BPF map contents were last computed. Cleared once the heap memory that
@@ -59,7 +61,8 @@ impl AppliedState {
             node_facts: None,
             compile_cache: lb_compile::CompileCache::default(),
             map_entry_shortage_began_at: Instant::now(),
-            map_limits: (MapLimits::default(), None),
+            map_limits: MapLimits::default(),
+            growth_remedy: None,
             applied_at: None,
             heap_trim_pending_since: None,
         }
@@ -105,10 +108,11 @@ impl AppliedState {
                 result => break result?,
             }
         };
-        self.map_limits = (
-            datapath.read_map_limits(),
-            datapath.explain_map_limits().map(str::to_owned),
-        );
+        self.map_limits = datapath.read_map_limits();
+        self.growth_remedy = self
+            .map_limits
+            .are_reduced()
+            .then(|| datapath.describe_growth_remedy());
         if applied.total() > 0 {
             if let Some(changes) =
                 super::change_log::describe_changes(&self.desired, &effective_desired)
@@ -173,9 +177,9 @@ impl AppliedState {
                 0 => format!("{}: {}", name.label(), shortage.describe()),
                 more => format!("{} and {more} more: {}", name.label(), shortage.describe()),
             };
-            let message = match &self.map_limits {
-                (_, Some(reason)) if *shortage == MapEntryShortage::Growth => {
-                    format!("{message}: {reason}")
+            let message = match &self.growth_remedy {
+                Some(remedy) if *shortage == MapEntryShortage::Growth => {
+                    format!("{message}; {remedy}")
                 }
                 _ => message,
             };
@@ -224,12 +228,11 @@ impl AppliedState {
     /// Forces the next reconcile to recompute the BPF maps in full if services that lack map
     /// entries are due for another attempt, as they are once a map has grown. Returns whether it did so.
     pub(crate) fn force_recompile_if_shortage_retry_due(&mut self, datapath: &Datapath) -> bool {
-        let (limits, _) = self.map_limits;
         let is_due = self.applied_at.is_some_and(|applied_at| {
             let delay = applied_at.duration_since(self.map_entry_shortage_began_at);
             applied_at.elapsed() > delay.clamp(MIN_SHORTAGE_RETRY_DELAY, MAX_SHORTAGE_RETRY_DELAY)
         });
-        (is_due || datapath.read_map_limits() != limits)
+        (is_due || datapath.read_map_limits() != self.map_limits)
             && !self.bpf_map_contents.map_entry_shortages.is_empty()
             && self.node_facts.take().is_some()
     }

@@ -100,6 +100,9 @@ fn check_port_of_returning_backend() {
     assert_eq!(node.sweep_flows().expired_flows, 1);
     node.set_services(&resolver(&[REMOTE]));
     assert_no_port(&mut node, 1);
+    // This tuple of the host has the same hold, which must not change its port.
+    let own = udp(&format!("{}:61000", V4.node_ip), OTHER_REMOTE, b"?");
+    node.assert_unchanged(TcEgress, &own, NotOurs);
     node.wait(TICK * (ANSWER_WAIT_TICKS + 1));
     ask(&mut node, 1);
 }

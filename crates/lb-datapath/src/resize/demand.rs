@@ -92,7 +92,7 @@ impl Datapath {
     }
 
     fn cannot_grow(&self, group: MapGroup) -> bool {
-        self.map_resize_state.failures.find(group).is_some()
+        self.map_resize_state.failures.find(group).is_some() && !self.capacities.is_full_size(group)
     }
 
     /// Returns the number of flows for which the flow table is sized once it has grown.

@@ -1,9 +1,15 @@
 //! Estimates the memory that the agent and its maps take, so that it never tries what the limit of its cgroup forbids.
 //! An allocation that fails is harmless, but the kernel kills an agent whose heap meets the limit at that moment.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, mem};
 
-use crate::maps::{capacity::count_possible_cpus, spec::MapGroup};
+use lb_common::{config::DEFAULT_MAX_FLOWS, flow_table::flow_capacity_for_bucket_count};
+
+use crate::{
+    Datapath,
+    error::DatapathError,
+    maps::{capacity::count_possible_cpus, spec::MapGroup},
+};
 
 /// The bytes of a mebibyte, the unit in which limits are reported.
 pub const MIB: u64 = 1 << 20;
@@ -12,7 +18,9 @@ const BYTES_AT_START: u64 = 68 * MIB;
 /// The memory of each run of the verifier beside the first.
 pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 24 * MIB;
 /// The memory of the running programs and their own maps, while a resize or a restart loads others.
-const BYTES_OF_REPLACED_PROGRAMS: u64 = 8 * MIB;
+const BYTES_OF_REPLACED_PROGRAMS: u64 = 16 * MIB;
+/// The room that a recommendation leaves for the heap of a few thousand services.
+const BYTES_OF_LARGE_CONFIGURATION: u64 = 32 * MIB;
 const BYTES_PER_POSSIBLE_CPU: u64 = 400_000;
 const BYTES_PER_FLOW: u64 = 370;
 
@@ -72,7 +80,72 @@ impl Footprint {
             grown_groups: MapGroup::ALL.into(),
             ..self.clone()
         };
-        largest.estimate_growth_of_flow_table().div_ceil(MIB)
+        (largest.estimate_growth_of_flow_table() + BYTES_OF_LARGE_CONFIGURATION).div_ceil(MIB)
+    }
+}
+
+impl Datapath {
+    /// Returns the remedy for maps that cannot grow.
+    pub fn describe_growth_remedy(&self) -> String {
+        let Some(limit) = (self.options.read_memory_limit)() else {
+            return "check the free memory and --max-flows".to_owned();
+        };
+        // The limit may have reduced the flow table, which a restart under a higher one undoes.
+        let flows = self.options.max_flows.max(DEFAULT_MAX_FLOWS as u32);
+        let needed = Footprint::on_this_machine(&BTreeSet::new(), flows).recommend_limit_mib();
+        match limit / MIB {
+            limit if limit < needed => {
+                format!("raise the memory limit of {limit} MiB to {needed} MiB")
+            }
+            limit => {
+                format!("check the memory limit of {limit} MiB, the free memory and --max-flows")
+            }
+        }
+    }
+
+    /// Returns the bytes that `limit` leaves during a resize of `groups`, or `None` if that does not fit.
+    fn estimate_spare_memory(
+        &self,
+        limit: u64,
+        groups: &BTreeSet<MapGroup>,
+        flow_table_size: u32,
+    ) -> Option<u64> {
+        let present_flows =
+            flow_capacity_for_bucket_count(self.capacities.flow_table_bucket_count());
+        let (flows, replaced_flows) = match groups.contains(&MapGroup::Flows) {
+            true => (flow_table_size, present_flows),
+            false => (present_flows, 0),
+        };
+        let mut grown = BTreeSet::from(MapGroup::ALL);
+        grown.retain(|group| groups.contains(group) || self.capacities.is_full_size(*group));
+        limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_reload(replaced_flows))
+    }
+
+    /// Removes the groups that would exceed the memory limit from `groups`, and records their failure. Returns the number
+    /// of threads that may verify programs during the resize of the others.
+    pub(super) fn fit_resize_into_memory(
+        &mut self,
+        groups: &mut BTreeSet<MapGroup>,
+        flow_table_size: u32,
+    ) -> usize {
+        let Some(limit) = (self.options.read_memory_limit)() else {
+            return usize::MAX;
+        };
+        let mut spare_bytes = 0;
+        // The maps of services come first, because a service that does not fit is not served at all.
+        for group in mem::take(groups).into_iter().rev() {
+            groups.insert(group);
+            match self.estimate_spare_memory(limit, groups, flow_table_size) {
+                Some(bytes) => spare_bytes = bytes,
+                None => {
+                    groups.remove(&group);
+                    let cause = format!("too little memory is left for {}", group.description());
+                    self.record_failure([group], &DatapathError::MapsCannotGrow(cause));
+                }
+            }
+        }
+        // The estimate lacks the heap of the services, which gets half of the rest.
+        usize::try_from(1 + spare_bytes / 2 / BYTES_PER_FURTHER_LOADER_THREAD).unwrap_or(usize::MAX)
     }
 }
 

@@ -28,7 +28,6 @@ mod staged;
 
 use std::{
     collections::BTreeSet,
-    mem,
     panic::resume_unwind,
     path::{Path, PathBuf},
     sync::Arc,
@@ -36,13 +35,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{Setting, flow_table::flow_capacity_for_bucket_count};
+use lb_common::Setting;
 
 pub(crate) use self::demand::PeerDemand;
 use self::{
     demand::FlowTrend,
     failures::ResizeFailures,
-    memory::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB},
     relays::RelaySelector,
     staged::{ResizePlan, StagedDatapath},
 };
@@ -156,11 +154,6 @@ impl Datapath {
         self.find_failure(MapGroup::ALL)
     }
 
-    /// Returns the cause and the remedy if the maps that hold the services cannot grow.
-    pub fn explain_map_limits(&self) -> Option<&str> {
-        self.find_failure([MapGroup::Slots, MapGroup::Services])
-    }
-
     fn find_failure(&self, groups: impl IntoIterator<Item = MapGroup>) -> Option<&str> {
         let failures = &self.map_resize_state.failures;
         groups.into_iter().find_map(|group| failures.find(group))
@@ -171,23 +164,9 @@ impl Datapath {
         groups: impl IntoIterator<Item = MapGroup>,
         error: &DatapathError,
     ) {
-        let message = match (self.options.read_memory_limit)() {
-            Some(limit) => format!("{error}; {}", self.describe_memory_remedy(limit)),
-            None => format!("{error}; check the free memory and --max-flows"),
-        };
+        let message = format!("{error}; {}", self.describe_growth_remedy());
         let failures = &mut self.map_resize_state.failures;
         failures.record(groups, &message, Instant::now());
-    }
-
-    fn describe_memory_remedy(&self, limit: u64) -> String {
-        let needed = Footprint::on_this_machine(&BTreeSet::new(), self.options.max_flows)
-            .recommend_limit_mib();
-        match limit / MIB {
-            limit if limit < needed => {
-                format!("raise the memory limit of {limit} MiB to {needed} MiB")
-            }
-            limit => format!("raise the memory limit of {limit} MiB"),
-        }
     }
 
     /// Resizes the maps of `groups` to their largest capacity, and blocks until that is done or has failed.
@@ -236,50 +215,6 @@ impl Datapath {
             true => Ok(()),
             false => self.start_late_load(),
         }
-    }
-
-    /// Returns the bytes that `limit` leaves during a resize of `groups`, or `None` if that does not fit.
-    fn estimate_spare_memory(
-        &self,
-        limit: u64,
-        groups: &BTreeSet<MapGroup>,
-        flow_table_size: u32,
-    ) -> Option<u64> {
-        let present_flows =
-            flow_capacity_for_bucket_count(self.capacities.flow_table_bucket_count());
-        let (flows, replaced_flows) = match groups.contains(&MapGroup::Flows) {
-            true => (flow_table_size, present_flows),
-            false => (present_flows, 0),
-        };
-        let mut grown = BTreeSet::from(MapGroup::ALL);
-        grown.retain(|group| groups.contains(group) || self.capacities.is_full_size(*group));
-        limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_reload(replaced_flows))
-    }
-
-    /// Removes the groups that would exceed the memory limit from `groups`, and records their failure. Returns the number
-    /// of threads that may verify programs during the resize of the others.
-    fn fit_resize_into_memory(
-        &mut self,
-        groups: &mut BTreeSet<MapGroup>,
-        flow_table_size: u32,
-    ) -> usize {
-        let Some(limit) = (self.options.read_memory_limit)() else {
-            return usize::MAX;
-        };
-        let mut spare_bytes = 0;
-        // The maps of services come first, because a service that does not fit is not served at all.
-        for group in mem::take(groups).into_iter().rev() {
-            groups.insert(group);
-            match self.estimate_spare_memory(limit, groups, flow_table_size) {
-                Some(bytes) => spare_bytes = bytes,
-                None => {
-                    groups.remove(&group);
-                    let cause = format!("too little memory is left for {}", group.description());
-                    self.record_failure([group], &DatapathError::MapsCannotGrow(cause));
-                }
-            }
-        }
-        usize::try_from(1 + spare_bytes / BYTES_PER_FURTHER_LOADER_THREAD).unwrap_or(usize::MAX)
     }
 
     /// Starts the thread that creates and fills the resized maps of those `groups` that fit into memory, if there are any.

@@ -35,21 +35,34 @@ struct MemoryPlan {
     finding: Option<Finding>,
 }
 
-/// Sets the sizes of the flow table in `datapath`. `remembered_size` is the one that earlier agents have needed.
-/// Returns a finding if the memory limit matters.
+/// Sets the sizes of the flow table in `datapath`, and preallocates the `outgrown` groups of maps that fit.
+/// `remembered_size` is the one that earlier agents have needed. Returns a finding if the memory limit matters.
 pub(crate) fn choose_sizes(
     datapath: &mut lb_datapath::Options,
     options: &Options,
+    outgrown: impl Iterator<Item = MapGroup>,
     remembered_size: Option<u32>,
 ) -> Option<Finding> {
     datapath.read_memory_limit = || CgroupLimits::read_own().memory_bytes;
+    let limits = CgroupLimits::read_own();
+    let min_flows = if options.is_max_flows_set {
+        datapath.max_flows
+    } else {
+        MIN_FLOWS
+    };
+    for group in outgrown {
+        let mut smallest = Footprint::on_this_machine(&datapath.preallocated_map_groups, min_flows);
+        smallest.grown_groups.insert(group);
+        // An agent that serves only some services is better than one that cannot start.
+        if limits
+            .memory_bytes
+            .is_none_or(|limit| smallest.estimate_reload(0) <= limit)
+        {
+            datapath.preallocated_map_groups.insert(group);
+        }
+    }
     let wanted = Footprint::on_this_machine(&datapath.preallocated_map_groups, datapath.max_flows);
-    let fit = fit_into_limits(
-        datapath,
-        &wanted,
-        CgroupLimits::read_own(),
-        options.is_max_flows_set,
-    );
+    let fit = fit_into_limits(datapath, &wanted, limits, options.is_max_flows_set);
     let is_large_machine = datapath.preloaded_programs == lb_datapath::PreloadedPrograms::WithXdp
         || std::thread::available_parallelism()
             .is_ok_and(|cpus| cpus.get() > MAX_CPUS_FOR_SMALL_TABLE);
@@ -188,9 +201,9 @@ mod tests {
             Some(FindingId::FlowTableReduced),
             Some(FindingId::MemoryLimitLow),
         );
-        assert_eq!(fit(170, MIN_FLOWS), (262_144, None));
-        assert_eq!(fit(169, MIN_FLOWS), (131_072, reduced));
-        assert_eq!(fit(100, MIN_FLOWS), (65_536, reduced));
+        assert_eq!(fit(178, MIN_FLOWS), (262_144, None));
+        assert_eq!(fit(177, MIN_FLOWS), (131_072, reduced));
+        assert_eq!(fit(100, MIN_FLOWS), (32_768, reduced));
         assert_eq!(fit(64, MIN_FLOWS), (MIN_FLOWS, low));
         assert_eq!(fit(161, 262_144), (262_144, low));
     }
@@ -236,7 +249,7 @@ mod tests {
         };
         assert_eq!(
             [100, 200, 256].map(limit_memory).map(find_initial_size),
-            [65_536, 262_144, 20_000]
+            [32_768, 262_144, 20_000]
         );
         let limit_cpu = |millicores| CgroupLimits {
             millicores,

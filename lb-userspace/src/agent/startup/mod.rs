@@ -44,16 +44,16 @@ pub(super) fn open_datapath(
     store: &StateStore,
 ) -> anyhow::Result<(Datapath, Option<Finding>)> {
     let mut datapath_options = options.datapath.clone();
-    if let Some(loaded) = loaded {
-        let outgrown = MapGroup::estimate_groups_too_small_for(&loaded.desired);
-        datapath_options.preallocated_map_groups.extend(outgrown);
-    }
+    let outgrown = loaded
+        .into_iter()
+        .flat_map(|loaded| MapGroup::estimate_groups_too_small_for(&loaded.desired));
     if prepared.tries_native_xdp {
         datapath_options.preloaded_programs = lb_datapath::PreloadedPrograms::WithXdp;
     }
     let memory_finding = flow_table::choose_sizes(
         &mut datapath_options,
         options,
+        outgrown,
         store.state().flow_table_size,
     );
     // The kernel may kill the agent before it reports its findings.

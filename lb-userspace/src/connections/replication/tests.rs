@@ -184,6 +184,16 @@ proptest! {
 }
 
 #[test]
+fn a_load_has_a_type_that_older_nodes_ignore() {
+    let datagram = protocol::encode_load(70_000);
+    assert_eq!(datagram, [3, 0, 1, 0x11, 0x70]);
+    assert_eq!(
+        protocol::decode_datagram(&datagram),
+        Some(Datagram::Load(70_000))
+    );
+}
+
+#[test]
 fn every_kind_of_replica_survives_encoding() {
     let id = protocol::DatagramId {
         session: 1,
