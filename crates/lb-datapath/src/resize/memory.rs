@@ -17,8 +17,10 @@ pub const MIB: u64 = 1 << 20;
 const BYTES_AT_START: u64 = 68 * MIB;
 /// The memory of each run of the verifier beside the first.
 pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 24 * MIB;
-/// The memory of the running programs and their own maps, while a resize or a restart loads others.
-const BYTES_OF_REPLACED_PROGRAMS: u64 = 16 * MIB;
+/// The memory of the previous agent's programs and their own maps, while a restart loads others.
+const BYTES_FOR_RESTART: u64 = 12 * MIB;
+/// The memory of the running programs, of the maps that are replaced, and of a second copy of the object in the heap.
+const BYTES_FOR_RESIZE: u64 = 24 * MIB;
 /// The room that a recommendation leaves for the heap of a few thousand services.
 const BYTES_OF_LARGE_CONFIGURATION: u64 = 32 * MIB;
 const BYTES_PER_POSSIBLE_CPU: u64 = 400_000;
@@ -61,17 +63,20 @@ impl Footprint {
             + growth.sum::<u64>()
     }
 
-    /// Returns the bytes that a restart needs, or a resize to this footprint beside a replaced table for `replaced_flows`.
-    pub fn estimate_reload(&self, replaced_flows: u32) -> u64 {
-        self.estimate_cold_start()
-            + BYTES_OF_REPLACED_PROGRAMS
-            + BYTES_PER_FLOW * u64::from(replaced_flows)
+    /// Returns the bytes that a restart in the same cgroup needs.
+    pub fn estimate_restart(&self) -> u64 {
+        self.estimate_cold_start() + BYTES_FOR_RESTART
+    }
+
+    /// Returns the bytes that a resize to this footprint needs, beside a replaced table for `replaced_flows`.
+    fn estimate_resize(&self, replaced_flows: u32) -> u64 {
+        self.estimate_cold_start() + BYTES_FOR_RESIZE + BYTES_PER_FLOW * u64::from(replaced_flows)
     }
 
     /// Returns the bytes with which the flow table can grow to this footprint. The table before the last has at most half
     /// its size.
     pub fn estimate_growth_of_flow_table(&self) -> u64 {
-        self.estimate_reload(self.flows / 2)
+        self.estimate_resize(self.flows / 2)
     }
 
     /// Returns a limit in MiB under which every map can grow, the flow table up to `self.flows`, and the agent can restart.
@@ -118,7 +123,7 @@ impl Datapath {
         };
         let mut grown = BTreeSet::from(MapGroup::ALL);
         grown.retain(|group| groups.contains(group) || self.capacities.is_full_size(*group));
-        limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_reload(replaced_flows))
+        limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_resize(replaced_flows))
     }
 
     /// Removes the groups that would exceed the memory limit from `groups`, and records their failure. Returns the number

@@ -56,7 +56,7 @@ pub(crate) fn choose_sizes(
         // An agent that serves only some services is better than one that cannot start.
         if limits
             .memory_bytes
-            .is_none_or(|limit| smallest.estimate_reload(0) <= limit)
+            .is_none_or(|limit| smallest.estimate_restart() <= limit)
         {
             datapath.preallocated_map_groups.insert(group);
         }
@@ -129,7 +129,7 @@ fn fit_flow_table(limit: u64, wanted: &Footprint, min_flows: u32, start_flows: u
         flows,
         ..wanted.clone()
     };
-    let count_bytes = |flows| with_flows(flows).estimate_reload(0);
+    let count_bytes = |flows| with_flows(flows).estimate_restart();
     let mut max_flows = start_flows;
     while count_bytes(max_flows) > limit && max_flows / 2 >= min_flows {
         max_flows /= 2;
@@ -201,8 +201,8 @@ mod tests {
             Some(FindingId::FlowTableReduced),
             Some(FindingId::MemoryLimitLow),
         );
-        assert_eq!(fit(178, MIN_FLOWS), (262_144, None));
-        assert_eq!(fit(177, MIN_FLOWS), (131_072, reduced));
+        assert_eq!(fit(174, MIN_FLOWS), (262_144, None));
+        assert_eq!(fit(128, MIN_FLOWS), (131_072, reduced));
         assert_eq!(fit(100, MIN_FLOWS), (32_768, reduced));
         assert_eq!(fit(64, MIN_FLOWS), (MIN_FLOWS, low));
         assert_eq!(fit(161, 262_144), (262_144, low));

@@ -2,21 +2,32 @@
 
 use std::net::UdpSocket;
 
-use super::{CLIENT, FAR, Hosts, SERVER, start_server};
+use naru_lab::{AgentOptions, Lab};
+
+use super::{CLIENT, FAR, Hosts, NODES, SERVER, start_server};
 use crate::support::{
     finding_queries::{find_finding, wait_for_finding},
-    group::write_config,
+    group::{join_group, write_file},
     scene::{
-        NODE, START_TIMEOUT, VIP, assert_contains_all, string_field, wait_until, wait_with_timeout,
+        NODE, START_TIMEOUT, VIP, assert_contains_all, naru_binary, string_field, wait_until,
+        wait_with_timeout,
     },
 };
+
+/// Writes the configuration file, and returns the options of an agent with the default flow table.
+fn write_config(lab: &Lab, config: &str) -> AgentOptions {
+    AgentOptions::new(naru_binary())
+        .arg("--config")
+        .arg(write_file(lab, "naru.yaml", config))
+}
 
 #[test]
 fn a_standby_grows_with_its_owners_one_off_flows() {
     let hosts = Hosts::build();
-    let agents = hosts.start_pair(&format!(
-        "{{frontend: '{VIP}:514/udp', backends: [192.168.56.103:514]}}"
-    ));
+    let service = format!("{{frontend: '{VIP}:514/udp', backends: [192.168.56.103:514]}}");
+    let options = write_config(&hosts.lab, &format!("{NODES}\nservices: [{service}]"));
+    let options = join_group(&hosts.lab, options, &[]);
+    let agents = [NODE, SERVER].map(|node| hosts.lab.start_agent(node, options.clone()).unwrap());
     let _collector = hosts
         .lab
         .netns(FAR)
