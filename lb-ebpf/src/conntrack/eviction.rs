@@ -136,12 +136,9 @@ global_function_with_permit!(
             && tuples.translated.protocol == Protocol::Udp as u8
             && let Some(hold) = locate_hold(&tuples.translated.reversed())
         {
+            let last_tick = now.wrapping_add(ANSWER_WAIT_TICKS);
             // SAFETY: the pointer is to an aligned integer in a map value.
-            unsafe {
-                permit
-                    .unlock(hold)
-                    .write_volatile(now.wrapping_add(ANSWER_WAIT_TICKS))
-            };
+            unsafe { permit.unlock(hold).write_volatile(last_tick) };
         }
         // The verifier requires a result, which the compiler would omit if it were constant.
         hide_from_optimiser(0) as u32

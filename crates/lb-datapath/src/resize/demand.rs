@@ -49,26 +49,46 @@ pub(crate) struct PeerDemand {
     pub(crate) flows: AtomicUsize,
 }
 
-/// The number of flows at the last check, with those of other nodes, and its growth.
+/// The number of flows at the last check, and its growth.
 #[derive(Default)]
 pub(super) struct FlowTrend {
-    count: usize,
+    own_flows: usize,
+    /// The room for other nodes. It changes in steps, which say nothing about a rate.
+    peer_flows: usize,
     checked_at: Option<Instant>,
     /// Whether the flows would fill the table within [`LOOK_AHEAD`].
     pub(super) is_burst: bool,
 }
 
 impl FlowTrend {
-    /// Records `count` flows in a table for `capacity`. If that should grow, returns the number to make room for.
-    fn record_count(&mut self, count: usize, capacity: usize, now: Instant) -> Option<usize> {
-        let increase = count.saturating_sub(std::mem::replace(&mut self.count, count));
-        let periods_ahead = self.checked_at.replace(now).map_or(0.0, |checked_at| {
+    /// Records the flows for a table with room for `capacity`. If that should grow, returns the number to make room for.
+    fn record_counts(
+        &mut self,
+        own_flows: usize,
+        peer_flows: usize,
+        capacity: usize,
+        now: Instant,
+    ) -> Option<usize> {
+        let increase = own_flows.saturating_sub(self.own_flows);
+        let periods_ahead = self.checked_at.map_or(0.0, |checked_at| {
             LOOK_AHEAD.div_duration_f64((now - checked_at).max(MIN_RATE_PERIOD))
         });
-        let expected = count + (increase as f64 * periods_ahead) as usize;
-        self.is_burst = expected > capacity;
-        let threshold = capacity / GROWTH_THRESHOLD_DIVISOR / (1 + usize::from(self.is_burst));
-        (count > threshold).then_some(expected)
+        let expected = own_flows + peer_flows + (increase as f64 * periods_ahead) as usize;
+        let (was_burst, is_burst) = (self.is_burst, expected > capacity);
+        *self = Self {
+            own_flows,
+            peer_flows,
+            checked_at: Some(now),
+            is_burst,
+        };
+        // A burst that is over by the second check needs no head start.
+        let threshold =
+            capacity / GROWTH_THRESHOLD_DIVISOR / (1 + usize::from(was_burst && is_burst));
+        (self.count_flows() > threshold).then_some(expected)
+    }
+
+    const fn count_flows(&self) -> usize {
+        self.own_flows + self.peer_flows
     }
 }
 
@@ -153,7 +173,7 @@ impl Datapath {
     /// Returns the size of a flow table that would not grow at the latest load.
     pub fn needed_flow_table_size(&self) -> u32 {
         select_flow_table_size(
-            self.map_resize_state.flow_trend.count,
+            self.map_resize_state.flow_trend.count_flows(),
             self.options.max_flows,
         )
     }
@@ -234,7 +254,7 @@ impl Datapath {
             .estimate_flow_count(self.services.maps.clock.read_tick()?);
         let capacity = flow_capacity_for_bucket_count(buckets) as usize;
         let trend = &mut self.map_resize_state.flow_trend;
-        let expected = trend.record_count(flows as usize + peer_flows, capacity, Instant::now());
+        let expected = trend.record_counts(flows as usize, peer_flows, capacity, Instant::now());
         if self.groups_to_grow.contains(&MapGroup::Flows) {
             let can_shrink = buckets > flow_bucket_count(max_flows) && flows <= max_flows;
             return Ok((self.may_flow_table_grow() || can_shrink).then_some(max_flows));
@@ -339,23 +359,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_starts_the_growth_at_an_eighth_and_a_trickle_at_a_quarter() {
-        let count_at_growth = |flows_per_check: usize| {
-            let (mut trend, start) = (FlowTrend::default(), Instant::now());
-            let mut counts = (0..).map(|check| {
-                (
-                    check as usize * flows_per_check,
-                    start + MIN_RATE_PERIOD * check,
-                )
-            });
-            counts
-                .find(|(count, now)| trend.record_count(*count, 20_000, *now).is_some())
-                .unwrap()
-                .0
+    fn only_a_lasting_burst_of_own_flows_starts_the_growth_before_a_quarter() {
+        let find_growth = |counts: &[(usize, usize)]| {
+            let (mut trend, mut now) = (FlowTrend::default(), Instant::now());
+            counts.iter().find_map(|&(own_flows, peer_flows)| {
+                now += MIN_RATE_PERIOD;
+                trend.record_counts(own_flows, peer_flows, 20_000, now)
+            })
         };
-        assert_eq!([750, 100].map(count_at_growth), [3_000, 5_100]);
-        let inherited = FlowTrend::default().record_count(4_000, 20_000, Instant::now());
-        assert_eq!(inherited, None);
+        assert_eq!(find_growth(&[(0, 0), (2_000, 0), (2_750, 0)]), Some(62_750));
+        assert_eq!(find_growth(&[(0, 0), (4_000, 0), (4_100, 0)]), None);
+        assert_eq!(
+            find_growth(&[(4_900, 0), (5_000, 0), (5_100, 0)]),
+            Some(13_100)
+        );
+        assert_eq!(
+            find_growth(&[(0, 0), (0, 3_000), (0, 5_000), (0, 6_000)]),
+            Some(6_000)
+        );
     }
 
     #[test]

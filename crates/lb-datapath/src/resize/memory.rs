@@ -16,11 +16,11 @@ pub const MIB: u64 = 1 << 20;
 /// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.
 const BYTES_AT_START: u64 = 68 * MIB;
 /// The memory of each run of the verifier beside the first.
-pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 24 * MIB;
+pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 32 * MIB;
 /// The memory of the previous agent's programs and their own maps, while a restart loads others.
 const BYTES_FOR_RESTART: u64 = 12 * MIB;
 /// The memory of the running programs, of the maps that are replaced, and of a second copy of the object in the heap.
-const BYTES_FOR_RESIZE: u64 = 24 * MIB;
+const BYTES_FOR_RESIZE: u64 = 32 * MIB;
 /// The room that a recommendation leaves for the heap of a few thousand services.
 const BYTES_OF_LARGE_CONFIGURATION: u64 = 32 * MIB;
 const BYTES_PER_POSSIBLE_CPU: u64 = 400_000;

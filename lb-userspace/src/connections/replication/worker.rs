@@ -233,7 +233,7 @@ impl Worker {
                 }
             }
             Some(Datagram::Load(flow_count)) => {
-                lock_inbound(&self.inbound).receive_load(peer, flow_count)
+                lock_inbound(&self.inbound).receive_load(peer, flow_count);
             }
             None => tracing::debug!("ignoring an unknown message from node {peer}"),
         }

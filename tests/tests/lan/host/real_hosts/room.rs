@@ -34,11 +34,10 @@ fn a_standby_grows_with_its_owners_one_off_flows() {
         .run_inside(|| UdpSocket::bind("0.0.0.0:514").unwrap());
     wait_with_timeout(START_TIMEOUT, "both flow tables have grown", || {
         let send = || {
-            (0..500).for_each(|_| {
-                _ = UdpSocket::bind("0.0.0.0:0")
-                    .unwrap()
-                    .send_to(b"log", (VIP, 514))
-            })
+            for _ in 0..500 {
+                let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
+                socket.send_to(b"log", (VIP, 514)).unwrap();
+            }
         };
         hosts.lab.netns(CLIENT).run_inside(send).unwrap();
         agents
