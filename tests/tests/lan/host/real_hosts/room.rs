@@ -80,7 +80,8 @@ fn services_that_do_not_fit_the_memory_limit_freeze_no_other_and_fit_the_recomme
     configure(103, 5);
     wait_for_server(80, FAR);
 
-    // The same cgroup still holds the maps and programs of the first agent.
+    // A restart needs more memory than a cold start: the pinned BPF maps and programs of the
+    // stopped agent stay charged to the memory cgroup in which its successor starts.
     agent
         .restart_with(configure(102, 5).with_launcher(launcher))
         .unwrap();
