@@ -202,8 +202,14 @@ impl Agent {
         self.run_cli(&["detach"]).map(drop)
     }
 
-    /// Spawns the agent and waits until `naru status` succeeds.
-    fn spawn_and_wait_ready(&self, _slot: StartSlot) -> Result<()> {
+    /// Starts the stopped agent again, and returns at once. Keep the result until its start has ended, because that
+    /// limits how many agents start at the same time.
+    pub fn spawn_without_waiting(&self) -> Result<impl Sized> {
+        let slot = StartSlot::acquire();
+        self.spawn_process().map(|()| slot)
+    }
+
+    fn spawn_process(&self) -> Result<()> {
         let AgentOptions {
             args, environment, ..
         } = &self.options;
@@ -214,7 +220,12 @@ impl Agent {
             command.args(["--node-name", &self.node_name]);
         }
         command.args(args).envs(environment.iter().cloned());
-        self.process.spawn(&mut command)?;
+        self.process.spawn(&mut command)
+    }
+
+    /// Spawns the agent and waits until `naru status` succeeds.
+    fn spawn_and_wait_ready(&self, _slot: StartSlot) -> Result<()> {
+        self.spawn_process()?;
         self.wait_ready(START_TIMEOUT, || {
             // A command would take CPU time from the start, so it runs only once the agent listens.
             let socket = self.cli.run_dir.join(CONTROL_SOCKET);

@@ -8,3 +8,4 @@ pub mod group;
 pub mod internal_scene;
 pub mod probe;
 pub mod scene;
+pub mod start_steps;

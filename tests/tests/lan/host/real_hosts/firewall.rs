@@ -1,5 +1,6 @@
 //! The host's firewall judges the clients of a file's services as it would those of a proxy.
 
+mod killed_starts;
 mod queues;
 mod routing;
 
