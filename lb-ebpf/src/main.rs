@@ -52,19 +52,6 @@ use crate::{
 /// XDP entry point for incoming packets on interfaces whose driver supports native XDP.
 #[xdp(frags)]
 fn naru_xdp(ctx: XdpContext) -> u32 {
-    run_xdp(ctx)
-}
-
-/// XDP entry point for `--attach generic`. It is declared without `frags`, because generic XDP gives
-/// a `frags` program a copy of the packet that has lost its link header length, which TC ingress
-/// needs (seen with Linux 6.18).
-#[xdp]
-fn naru_xdp_generic(ctx: XdpContext) -> u32 {
-    run_xdp(ctx)
-}
-
-#[inline(always)]
-fn run_xdp(ctx: XdpContext) -> u32 {
     // SAFETY: XDP has no dry runs.
     let permit = unsafe { WritePermit::new_unchecked() };
 

@@ -67,7 +67,8 @@ fn describe_command(parent: &str, command: &Command, lines: &mut Vec<String>) {
                 .map(|name| format!("${}", name.display())),
         );
         let values = argument.get_possible_values();
-        words.extend(values.iter().map(|value| value.get_name().to_owned()));
+        let names = values.iter().flat_map(|value| value.get_name_and_aliases());
+        words.extend(names.map(str::to_owned));
         lines.push(words.join(" "));
     }
     for subcommand in command.get_subcommands() {

@@ -97,7 +97,7 @@ verdicts! {
     OtherHost = "other_host", Pass, "The frame is addressed to another machine's MAC address, as happens with a flooding switch or a promiscuous interface. The network stack drops it.";
     HostPort = "host_port", Pass, "The VIP is the host's own address or an external IP, and no service uses the destination port, or the service has mode `announce`. Passed to the network stack.";
     TtlExpired = "ttl_expired", Pass, "The TTL is 1 or less. Passed to the network stack, which answers with ICMP time exceeded. The cause is traceroute or a routing loop.";
-    LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the egress interface cannot send XDP frames. TC ingress forwards it instead. With `--attach generic`, this applies to every packet for an address that Naru uses.";
+    LeftToTc = "left_to_tc", Pass, "XDP could not send the packet, because the neighbour is not resolved yet or the egress interface cannot send XDP frames. TC ingress forwards it instead.";
     ForwardLocal = "forward_local", Forward, "Sent to a backend on this node.";
     ForwardNat = "forward_nat", Forward, "Sent to a backend on another machine, with SNAT to an address of this node.";
     ForwardDsr = "forward_dsr", Forward, "Forwarded unchanged to the backend's node, which replies directly to the client (DSR).";

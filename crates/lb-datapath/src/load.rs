@@ -36,19 +36,16 @@ pub(super) const TC_INGRESS_L3: &str = "naru_tc_ingress_ip";
 pub(super) const TC_FROM_POD: &str = "naru_tc_from_pod";
 /// Name of the TC program that handles packets to a pod, on the host end of the pod's veth pair.
 pub(super) const TC_TO_POD: &str = "naru_tc_to_pod";
-/// Name of the XDP program for native mode.
+/// Name of the XDP program.
 pub(super) const XDP: &str = "naru_xdp";
-/// Name of the XDP program for generic mode, which only `--attach generic` uses.
-pub(super) const XDP_GENERIC: &str = "naru_xdp_generic";
 /// Name of the `sk_lookup` program.
 pub(super) const SK_LOOKUP_PROGRAM: &str = "naru_steer";
 
-/// Returns the XDP program for native or generic mode, loading it into the kernel on first use.
-pub(super) fn load_xdp_program(ebpf: &mut Ebpf, native: bool) -> Result<&mut Xdp> {
-    let name = if native { XDP } else { XDP_GENERIC };
-    let xdp: &mut Xdp = find_program(ebpf, name)?;
+/// Returns the XDP program, loading it into the kernel on first use.
+pub(super) fn load_xdp_program(ebpf: &mut Ebpf) -> Result<&mut Xdp> {
+    let xdp: &mut Xdp = find_program(ebpf, XDP)?;
     if xdp.fd().is_err() {
-        repeat_interrupted_call(|| xdp.load()).map_err(load_error(name))?;
+        repeat_interrupted_call(|| xdp.load()).map_err(load_error(XDP))?;
     }
     Ok(xdp)
 }

@@ -155,7 +155,7 @@ impl Datapath {
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
         // The verifier needs its memory next.
         heap::trim_heap();
-        // The programs for generic XDP and layer 3 are loaded later, when an interface needs them.
+        // The programs for layer 3 are loaded later, when an interface needs them.
         let mut programs = vec![TC_INGRESS, TC_EGRESS];
         if options.preloaded_programs == PreloadedPrograms::WithXdp {
             programs.insert(0, XDP);
@@ -205,6 +205,7 @@ impl Datapath {
             map_resize_state: ResizeState::default(),
             _lock: lock,
         };
+        datapath.links.detach_generic_xdp()?;
         datapath.links.interfaces_inherited_without_native_xdp =
             datapath.links.list_interfaces_without_native_xdp()?;
         let interrupted_copy = replaced_flow_tables

@@ -564,8 +564,8 @@ impl Context<'_> {
     /// Returns whether the current hook may rewrite the frame, or `None` if the frame is not
     /// addressed to this host's MAC address.
     ///
-    /// TC and native XDP may rewrite frames, but generic XDP may not: the stack may have aggregated
-    /// segments and left their checksum to the device, which only TC can see and keep correct.
+    /// XDP may do so only once `DEVICES` marks the interface as native. Until then, TC ingress would
+    /// take the result for an untranslated packet.
     #[inline(always)]
     pub fn can_hook_rewrite_frame(&self) -> Option<bool> {
         if self.hook != Hook::Xdp {

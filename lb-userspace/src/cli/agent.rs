@@ -130,7 +130,7 @@ pub(super) struct Args {
     #[arg(help_heading = heading::HOST)]
     interface: Vec<InterfaceSelector>,
     /// The hook for incoming packets: XDP in the driver (native), TC alone (tc), or native XDP only on
-    /// known cards with 10 Gbit/s or more (auto). Tunnels never use native XDP. Generic XDP (generic) is slower than TC
+    /// known cards with 10 Gbit/s or more (auto). Tunnels never use native XDP. The value generic means tc
     #[arg(long, value_name = "MODE", default_value = "auto")]
     #[arg(help_heading = heading::HOST, hide_short_help = true)]
     attach: AttachMode,

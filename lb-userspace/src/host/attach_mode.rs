@@ -42,7 +42,7 @@ impl HookPolicy {
     pub(crate) fn select_hook(self, link: &Link, must_fulfil_request: bool) -> WantedHook {
         use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
         match self.requested {
-            AttachMode::Generic | AttachMode::Tc => Mode(self.requested),
+            AttachMode::Tc => Mode(AttachMode::Tc),
             _ if link.is_tunnel() => Mode(AttachMode::Tc),
             AttachMode::Auto
                 if self.has_calico
@@ -126,7 +126,7 @@ impl HookChoice {
 
 #[cfg(test)]
 mod tests {
-    use AttachMode::{Auto, Generic, Native, Tc};
+    use AttachMode::{Auto, Native, Tc};
     use WantedHook::{AwaitsSpeed, Harmful, Impossible, Mode};
     use lb_linux::net::Card;
     use lb_model::Mac;
@@ -216,9 +216,7 @@ mod tests {
             build_policy(Native).select_hook(&jumbo, true),
             Harmful(_)
         ));
-        for mode in [Generic, Tc] {
-            assert_eq!(build_policy(mode).select_hook(&jumbo, true), Mode(mode));
-        }
+        assert_eq!(build_policy(Tc).select_hook(&jumbo, true), Mode(Tc));
     }
 
     #[test]

@@ -135,8 +135,8 @@ const TEST_CASES: [TestCase; 19] = [
 /// Test that runs only with `cargo xtask test --all`. It needs a separate agent, which takes a
 /// minute to load its programs.
 const SLOW_TEST_CASE: TestCase = (
-    "generic XDP with clsact filters balances TCP and UDP round robin",
-    nic::generic_xdp_balances_round_robin,
+    "clsact filters balance TCP and UDP round robin",
+    nic::clsact_filters_balance_round_robin,
 );
 
 fn main() -> ExitCode {

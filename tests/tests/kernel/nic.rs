@@ -9,11 +9,10 @@ use crate::{
     requests,
 };
 
-/// Tests the fallback attach modes: generic XDP instead of native XDP, and clsact instead of TCX. Both must also
-/// accept the relays of a resize.
-pub(crate) fn generic_xdp_balances_round_robin() -> Result<(), Failed> {
+/// Tests clsact filters in place of TCX. They must also accept the relays of a resize.
+pub(crate) fn clsact_filters_balance_round_robin() -> Result<(), Failed> {
     let network = crate::test_network();
-    let args = ["--attach", "generic", "--tc", "clsact"];
+    let args = ["--attach", "tc", "--tc", "clsact"];
     let mut agent = node_agent::agent_on_nic(network, &args);
     agent.restart_with_larger_flow_table();
     let attachment = agent.attachment_status(&network.uplink);

@@ -29,15 +29,15 @@ use crate::{
         drivers::{DriverWithResetOnXdpAttach, read_driver_name},
         syscall,
     },
-    load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, XDP_GENERIC, load_error, load_xdp_program},
+    load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, load_error, load_xdp_program},
     options::Options,
     pin_dir::{LINKS_DIR, list_pins},
 };
 
 /// The part before `@IFINDEX` in the pin name of a native XDP link.
 pub(crate) const NATIVE_XDP_LINK: &str = "xdp-native";
-/// The part before `@IFINDEX` in the pin name of a generic XDP link.
-pub(crate) const GENERIC_XDP_LINK: &str = "xdp-generic";
+/// The part before `@IFINDEX` in the pin name of a generic XDP link, which 0.6.0 may have left.
+const GENERIC_XDP_LINK: &str = "xdp-generic";
 
 /// The first hook for incoming packets, as the operator requests it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -50,10 +50,9 @@ pub enum AttachMode {
     /// Run XDP in each network card's driver, and fail if a driver does not support it. Tunnels
     /// still use TC alone.
     Native,
-    /// Run XDP in the kernel's receive path, in addition to TC. This turns GRO off for the interface,
-    /// and is slower than TC alone.
-    Generic,
     /// Attach no XDP program. Works on any interface.
+    #[value(alias = "generic")]
+    #[serde(alias = "generic")]
     Tc,
 }
 
@@ -93,7 +92,6 @@ impl Datapath {
         self.request_programs(match mode {
             None => &[TC_INGRESS_L3, TC_EGRESS_L3],
             Some(AttachMode::Tc) => &[],
-            Some(AttachMode::Generic) => &[XDP_GENERIC],
             Some(AttachMode::Auto | AttachMode::Native) => &[XDP],
         })
     }
@@ -119,7 +117,7 @@ impl Datapath {
         if mode != AttachMode::Tc {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
-            load_xdp_program(&mut self.links.ebpf, mode != AttachMode::Generic)?;
+            load_xdp_program(&mut self.links.ebpf)?;
         }
         for direction in Direction::BOTH {
             self.links
@@ -145,17 +143,15 @@ impl Links {
     pub fn has_lost_xdp(&self, attachment: &InterfaceAttachment) -> bool {
         let index = attachment.ifindex;
         let is_linked = || {
-            unpin::open_pinned_object(&self.xdp_pin_path(index, attachment.is_native_xdp))
+            unpin::open_pinned_object(&self.xdp_pin_path(index))
                 .and_then(|link| syscall::read_xdp_link_ifindex(link.as_fd()))
                 .is_ok_and(|linked_index| linked_index == index)
         };
-        let lacks_dispatcher = || {
-            attachment.is_native_xdp
-                && !self
+        attachment.is_native_xdp
+            && !(is_linked()
+                && self
                     .dispatcher_pins(index)
-                    .are_dispatcher_and_array_pinned()
-        };
-        attachment.has_xdp() && (!is_linked() || lacks_dispatcher())
+                    .are_dispatcher_and_array_pinned())
     }
 
     /// Returns the path at which the XDP dispatcher of an interface with native XDP is pinned.
@@ -170,12 +166,14 @@ impl Links {
         self.detach_devices_of_role_except(AttachRole::Interface, keep)
     }
 
-    /// Removes generic XDP from an interface and leaves its TC programs. Returns whether it was attached.
-    pub fn detach_generic_xdp(&mut self, ifindex: u32) -> Result<bool> {
-        let pin = self.xdp_pin_path(ifindex, false);
-        let was_attached = pin.exists();
-        unpin::detach_and_remove(&pin)?;
-        Ok(was_attached)
+    /// Removes generic XDP from all interfaces. Their TC programs do the same work, so that leaves no gap.
+    pub(crate) fn detach_generic_xdp(&self) -> Result<()> {
+        for (index, pin) in self.list_link_pins_by_device_role(AttachRole::Interface)? {
+            if pin == self.link_pin_path(GENERIC_XDP_LINK, index) {
+                unpin::detach_and_remove(&pin)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the indices of the interfaces that have pinned programs, excluding pod veths and bridge
@@ -189,7 +187,7 @@ impl Links {
 
     /// Returns whether this agent or an earlier one has attached native XDP to an interface.
     pub fn has_native_xdp(&self, ifindex: u32) -> bool {
-        self.xdp_pin_path(ifindex, true).exists()
+        self.xdp_pin_path(ifindex).exists()
     }
 
     pub(crate) fn list_interfaces_without_native_xdp(&self) -> Result<BTreeSet<u32>> {
@@ -227,7 +225,7 @@ impl Links {
         for (index, path) in pins {
             if !keep.contains(&index) {
                 unpin::detach_and_remove(&path)?;
-                if path == self.xdp_pin_path(index, true) {
+                if path == self.xdp_pin_path(index) {
                     self.dispatcher_pins(index).remove_pins()?;
                 }
                 detached.insert(index);
@@ -254,11 +252,7 @@ impl Links {
         ifindex: u32,
         mode: AttachMode,
     ) -> Result<AttachMode> {
-        let native_pin = self.xdp_pin_path(ifindex, true);
-        let generic_pin = self.xdp_pin_path(ifindex, false);
-        if mode != AttachMode::Generic {
-            unpin::detach_and_remove(&generic_pin)?;
-        }
+        let native_pin = self.xdp_pin_path(ifindex);
         if matches!(mode, AttachMode::Auto | AttachMode::Native) {
             let attached = self.attach_native_xdp(interface, ifindex);
             if !native_pin.exists() {
@@ -278,26 +272,14 @@ impl Links {
         }
         unpin::detach_and_remove(&native_pin)?;
         self.dispatcher_pins(ifindex).remove_pins()?;
-        if mode != AttachMode::Generic {
-            return Ok(AttachMode::Tc);
-        }
-        // Generic XDP needs no dispatcher, because replacing its program does not involve the
-        // driver.
-        let program = load_xdp_program(&mut self.ebpf, false)?;
-        if !update_xdp_link(program, interface, &generic_pin)? {
-            create_xdp_link(program, interface, ifindex, false, &generic_pin)?;
-        }
-        Ok(AttachMode::Generic)
+        Ok(AttachMode::Tc)
     }
 
     /// Installs the XDP program behind the interface's dispatcher. The driver is involved only if it
     /// does not run that dispatcher yet.
     fn attach_native_xdp(&mut self, interface: &str, ifindex: u32) -> Result<()> {
-        let (pin, dispatcher_pins) = (
-            self.xdp_pin_path(ifindex, true),
-            self.dispatcher_pins(ifindex),
-        );
-        let program = load_xdp_program(&mut self.ebpf, true)?.fd();
+        let (pin, dispatcher_pins) = (self.xdp_pin_path(ifindex), self.dispatcher_pins(ifindex));
+        let program = load_xdp_program(&mut self.ebpf)?.fd();
         let mut dispatcher =
             dispatcher_pins.install_tail_call_target(program.map_err(load_error(XDP))?)?;
         let driver = DriverWithResetOnXdpAttach::find(&read_driver_name(ifindex));
@@ -313,16 +295,11 @@ impl Links {
             return Ok(());
         }
         log_native_xdp_attach(interface, "attaching the XDP dispatcher", driver);
-        create_xdp_link(&mut dispatcher, interface, ifindex, true, &pin)
+        create_xdp_link(&mut dispatcher, interface, ifindex, &pin)
     }
 
-    fn xdp_pin_path(&self, ifindex: u32, native: bool) -> PathBuf {
-        let kind = if native {
-            NATIVE_XDP_LINK
-        } else {
-            GENERIC_XDP_LINK
-        };
-        self.link_pin_path(kind, ifindex)
+    fn xdp_pin_path(&self, ifindex: u32) -> PathBuf {
+        self.link_pin_path(NATIVE_XDP_LINK, ifindex)
     }
 
     fn dispatcher_pins(&self, ifindex: u32) -> DispatcherPins {
@@ -375,24 +352,13 @@ fn update_xdp_link(program: &mut Xdp, interface: &str, pin: &Path) -> Result<boo
     }
 }
 
-fn create_xdp_link(
-    program: &mut Xdp,
-    interface: &str,
-    ifindex: u32,
-    native: bool,
-    pin: &Path,
-) -> Result<()> {
+fn create_xdp_link(program: &mut Xdp, interface: &str, ifindex: u32, pin: &Path) -> Result<()> {
     let failed = |reason| xdp_attach_error(interface, reason);
     let unsupported = |reason| DatapathError::NoNativeXdp {
         interface: interface.to_owned(),
         reason,
     };
-    let mode = if native {
-        XdpMode::Driver
-    } else {
-        XdpMode::Skb
-    };
-    let id = program.attach(ifindex, mode);
+    let id = program.attach(ifindex, XdpMode::Driver);
     let id = id.map_err(|error| match find_errno(&error) {
         Some(Errno::EBUSY | Errno::EEXIST) => DatapathError::XdpAlreadyAttached {
             interface: interface.to_owned(),
@@ -401,8 +367,7 @@ fn create_xdp_link(
         // they run out of queues. Only a permission error or a missing interface is no reason to
         // fall back to TC.
         Some(Errno::EPERM | Errno::EACCES | Errno::ENODEV) => failed(format_error_chain(error)),
-        _ if native => unsupported(format_error_chain(error)),
-        _ => failed(format_error_chain(error)),
+        _ => unsupported(format_error_chain(error)),
     })?;
     let link = program
         .take_link(id)

@@ -13,14 +13,14 @@ use crate::{
     attach::{
         clsact::{self, FILTER_PIN_SUFFIX},
         dispatcher::DispatcherPins,
-        interfaces::{GENERIC_XDP_LINK, NATIVE_XDP_LINK},
+        interfaces::NATIVE_XDP_LINK,
         pins::parse_interface_pin,
         tc::select_l2_or_l3_program,
         unpin,
     },
     error::{DatapathError, Result},
     kernel::syscall,
-    load::{XDP, XDP_GENERIC, find_program, load_error, load_program},
+    load::{XDP, find_program, load_error, load_program},
     pin_dir::{LINKS_DIR, list_pins},
 };
 
@@ -44,7 +44,6 @@ pub(super) fn list_links_and_load_programs(
             None => &name,
             Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
                 NATIVE_XDP_LINK => XDP,
-                GENERIC_XDP_LINK => XDP_GENERIC,
                 kind => select_l2_or_l3_program(kind, ifindex)?,
             },
         };

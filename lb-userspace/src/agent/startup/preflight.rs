@@ -73,8 +73,7 @@ pub(crate) async fn run_preflight_checks(
             return Err(invalid_configuration_error(rejected));
         }
         let needs_xdp = |link: &Link| {
-            options.attach_mode == AttachMode::Generic
-                || options.attach_mode == AttachMode::Native && policy.tries_native_xdp(link)
+            options.attach_mode == AttachMode::Native && policy.tries_native_xdp(link)
         };
         if let Some(link) = uplinks
             .iter()

@@ -83,8 +83,7 @@ impl HostInterfaces {
         (self.hook_choices).retain(|index, _| self.plan.interfaces.contains_key(index));
         for (index, planned) in planned {
             if let Some(link) = snapshot.links.get(&index) {
-                let attached =
-                    self.sync_attachment(link, planned, options, desired, datapath, snapshot);
+                let attached = self.sync_attachment(link, planned, options, desired, datapath);
                 failures.extend(attached.err());
             }
         }
@@ -123,7 +122,6 @@ impl HostInterfaces {
         options: &Options,
         desired: Option<&DesiredState>,
         datapath: &mut Datapath,
-        snapshot: &NetworkSnapshot,
     ) -> Result<(), AttachFailure> {
         let to_failure = |error: DatapathError| AttachFailure {
             message: error.to_string(),
@@ -169,16 +167,7 @@ impl HostInterfaces {
         }
         self.hook_choices.insert(link.index, choice);
         self.bpf_attachments.remove(&link.name);
-        let mut outcome = self.attach_interface(choice.mode, datapath, link);
-        if matches!(outcome, Err(DatapathError::XdpAlreadyAttached { .. })) && !link.has_xdp_program
-        {
-            outcome = self.attach_lower_device_of_attached_interface(
-                choice.mode,
-                datapath,
-                link,
-                snapshot,
-            );
-        }
+        let outcome = self.attach_interface(choice.mode, datapath, link);
         outcome.map_err(to_failure).and(request_outcome)
     }
 
@@ -314,34 +303,5 @@ impl HostInterfaces {
         let attachment = datapath.attach(&link.name, link.index, link.mac.map(|_| mode))?;
         self.bpf_attachments.insert(link.name.clone(), attachment);
         Ok(())
-    }
-
-    /// Attaches to the lower device of a tunnel, VLAN or bridge that Naru is already attached to.
-    /// The kernel refuses XDP while an upper device has a program, so that program is detached
-    /// briefly. No packet is lost, because generic XDP leaves all rewriting to the TC programs,
-    /// which stay attached.
-    fn attach_lower_device_of_attached_interface(
-        &mut self,
-        mode: AttachMode,
-        datapath: &mut Datapath,
-        link: &Link,
-        snapshot: &NetworkSnapshot,
-    ) -> Result<(), DatapathError> {
-        let mut detached_uppers = Vec::new();
-        for upper in self
-            .interfaces_selected_for_attachment()
-            .filter_map(|index| snapshot.links.get(&index))
-        {
-            let is_nic = matches!(upper.kind, LinkKind::Other | LinkKind::Veth);
-            if !is_nic && datapath.links.detach_generic_xdp(upper.index)? {
-                detached_uppers.push(upper);
-            }
-        }
-        let mut outcome = self.attach_interface(mode, datapath, link);
-        for upper in detached_uppers {
-            self.bpf_attachments.remove(&upper.name);
-            outcome = outcome.and(self.attach_interface(AttachMode::Generic, datapath, upper));
-        }
-        outcome
     }
 }

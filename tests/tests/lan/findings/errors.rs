@@ -83,7 +83,6 @@ fn attaching_to_an_unusable_interface_fails_with_the_reason_and_a_remedy() {
     let remedy = "ip link set dev eth0 xdp off";
     let expected = ["eth0", "another XDP program", remedy];
     assert_fails_on(UPLINK, &["--attach", "native"], &expected);
-    assert_fails_on(UPLINK, &["--attach", "generic"], &expected);
 
     // The suggested remedy works, and the failed attempts left nothing that blocks the next agent.
     lab.netns(NODE).run_shell(remedy).unwrap();

@@ -235,14 +235,7 @@ fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connect
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let options = |max_flows| {
         let options = AgentOptions::new(naru_binary()).with_manifests(&manifests);
-        options.args([
-            "--tc",
-            "clsact",
-            "--attach",
-            "generic",
-            "--max-flows",
-            max_flows,
-        ])
+        options.args(["--tc", "clsact", "--max-flows", max_flows])
     };
     let [small, large, medium] = ["16384", "131072", "32768"].map(options);
     let mut scene = Scene {

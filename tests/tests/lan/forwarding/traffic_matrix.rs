@@ -24,7 +24,6 @@ use crate::support::{
 const LARGE_BODY_SIZE: usize = 5_000_000;
 /// Agent flags that attach TC with clsact filters, as on kernels before 6.6, which lack TCX.
 const CLSACT_ARGS: [&str; 2] = ["--tc", "clsact"];
-const GENERIC_XDP_ARGS: [&str; 2] = ["--attach", "generic"];
 
 /// Asserts that traffic works to local and remote pods: round robin over TCP and UDP, keep-alive
 /// connections, large bodies in both directions, and the source address that pods see.
@@ -100,13 +99,6 @@ fn tcp_and_udp_reach_local_and_remote_pods_with_cni_masquerading_and_conntrack()
 }
 
 #[test]
-fn tcp_and_udp_reach_local_and_remote_pods_with_generic_xdp() {
-    let scene = Scene::with_topology(Topology::three_nodes_five_pods(), &GENERIC_XDP_ARGS);
-    assert_eq!(uplink_attachment_field(&scene, "native"), false);
-    assert_all_traffic_works(&scene);
-}
-
-#[test]
 fn tcp_and_udp_reach_all_pods_over_veth_with_segmentation_and_checksum_offload() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     for machine in ["client", "nuc01", "nuc02", "nuc03"] {
@@ -126,15 +118,8 @@ fn tcp_and_udp_reach_all_pods_with_clsact_filters_as_on_kernels_before_6_6() {
 
 #[test]
 #[ignore = "takes long: cargo xtask test --all"]
-fn tcp_and_udp_reach_all_pods_with_clsact_filters_generic_xdp_and_cni_masquerading() {
-    let both = [CLSACT_ARGS, GENERIC_XDP_ARGS].concat();
-    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &both));
-}
-
-#[test]
-#[ignore = "takes long: cargo xtask test --all"]
-fn tcp_and_udp_reach_all_pods_with_generic_xdp_and_cni_masquerading() {
-    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &GENERIC_XDP_ARGS));
+fn tcp_and_udp_reach_all_pods_with_clsact_filters_and_cni_masquerading() {
+    assert_all_traffic_works(&Scene::with_topology(cni_topology(), &CLSACT_ARGS));
 }
 
 #[test]

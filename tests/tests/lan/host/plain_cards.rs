@@ -40,7 +40,7 @@ fn gro_stays_on_and_its_packets_are_forwarded_whole() {
 }
 
 #[test]
-fn the_vip_and_a_dedicated_address_are_snat_sources_with_every_attach_mode() {
+fn the_vip_and_a_dedicated_address_are_snat_sources() {
     let topology =
         Topology::three_nodes_no_pods().with_ip_families(naru_lab::IpFamilies::DualStack);
     let lab = naru_lab::Lab::build(topology).unwrap();
@@ -49,19 +49,17 @@ fn the_vip_and_a_dedicated_address_are_snat_sources_with_every_attach_mode() {
     let config = format_config("nat", &[server], 8080);
     let dedicated = both_families([192, 168, 56, 60].into());
     let flags = dedicated.map(|ip| format!("--snat-address={ip}"));
-    for attach in ["--attach=auto", "--attach=generic"] {
-        let from_vip = config.replace("mode: nat", "snat_source: vip");
-        for (config, args, sources) in [
-            (&from_vip, &[attach][..], both_families(VIP)),
-            (&config, &[attach, &flags[0], &flags[1]], dedicated),
-        ] {
-            let agent = start_agent_with_config(&lab, config, args);
-            for (vip, source) in both_families(VIP).into_iter().zip(sources) {
-                let answer = ask_nginx(lab.netns("client"), (vip, 80));
-                assert_eq!(answer, format!("nuc02 {source} 8080"), "{attach}");
-            }
-            assert_eq!(cli_json(&agent, "status")["warnings"], json!([]));
+    let from_vip = config.replace("mode: nat", "snat_source: vip");
+    for (config, args, sources) in [
+        (&from_vip, &[][..], both_families(VIP)),
+        (&config, &[&*flags[0], &flags[1]], dedicated),
+    ] {
+        let agent = start_agent_with_config(&lab, config, args);
+        for (vip, source) in both_families(VIP).into_iter().zip(sources) {
+            let answer = ask_nginx(lab.netns("client"), (vip, 80));
+            assert_eq!(answer, format!("nuc02 {source} 8080"));
         }
+        assert_eq!(cli_json(&agent, "status")["warnings"], json!([]));
     }
 }
 
@@ -69,7 +67,8 @@ fn the_vip_and_a_dedicated_address_are_snat_sources_with_every_attach_mode() {
 fn the_xdp_program_of_other_software_stays_beside_naru() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     lab.attach_xdp_pass(NODE, UPLINK).unwrap();
-    let scene = Scene::start_agent(lab, manifests, &["--attach", "tc"]);
+    // The value `generic` means `tc`.
+    let scene = Scene::start_agent(lab, manifests, &["--attach", "generic"]);
     assert_all_traffic_works(&scene);
     assert_eq!(json_rows(&scene.status()["attachments"]).len(), 1);
     let pins = list_link_pins(scene.agent.pin_dir());

@@ -278,7 +278,7 @@ fn decide_ingress(
         }
         return Err(Verdict::OtherHost.into());
     }
-    // Generic XDP does not rewrite packets, because it cannot see the checksum offload state.
+    // XDP leaves the packets to TC until the interface is marked as native.
     if xdp && !has_native_xdp {
         return Err(Verdict::LeftToTc.into());
     }
