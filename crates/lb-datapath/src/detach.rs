@@ -1,17 +1,16 @@
 //! Finds and removes the datapaths that agents have left in the kernel.
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
 };
 
 use super::{
-    attach::{firewall, pod_veths, unpin, vlan},
+    attach::unpin,
     error::{DatapathError, Result},
-    loopback_forwarding::restore_forwarding_on_loopback,
+    host::{plan::HostPlan, removal::remove_unplanned, settings::restore_settings},
     maps::table,
-    pin_dir::{LINKS_DIR, is_maps_dir, lock_pin_dir, remove_tree},
+    pin_dir::{LINKS_DIR, is_maps_dir, list_pins, lock_pin_dir, remove_tree},
     services::multicast_filters::remove_multicast_filter_entries,
 };
 
@@ -53,27 +52,26 @@ pub fn find_pin_dirs(root: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Removes the whole datapath: detaches all programs and deletes all maps and pins below `pin_dir`.
+/// Removes the whole datapath: applies the empty plan, and deletes all maps and pins below `pin_dir`.
 ///
 /// Returns the names of the removed pins. A missing directory is not an error, and other programs'
 /// pins are left alone.
 pub fn detach_and_unpin_all(pin_dir: &Path) -> Result<Vec<String>> {
-    let mut removed = Vec::new();
     if !pin_dir.exists() {
-        return Ok(removed);
+        return Ok(Vec::new());
     }
     let _lock = lock_pin_dir(pin_dir)?;
-    pod_veths::delete_node_veth_if_owned_by_pin_dir(pin_dir)?;
-    // The links go before the maps, because an attached program keeps using the maps.
     let links = pin_dir.join(LINKS_DIR);
-    for pin in fs::read_dir(&links).into_iter().flatten().flatten() {
-        unpin::detach_pinned(&pin.path())?;
+    let mut removed = list_pins(&links)?;
+    // The links go before the maps, because an attached program keeps using the maps.
+    remove_unplanned(pin_dir, &HostPlan::empty())?;
+    // An agent that was killed while it replaced a link leaves a pin with a temporary name.
+    for name in list_pins(&links)? {
+        unpin::detach_pinned(&links.join(name))?;
     }
-    firewall::detach_end_point(pin_dir)?;
-    remove_tree(&links, &mut removed)?;
-    vlan::restore_vlan_stripping(pin_dir, &BTreeSet::new())?;
+    remove_tree(&links, &mut Vec::new())?;
     remove_multicast_filter_entries(pin_dir)?;
-    restore_forwarding_on_loopback(pin_dir)?;
+    restore_settings(pin_dir)?;
     for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
         let path = entry.map_err(DatapathError::from_io_error(pin_dir))?.path();
         if is_maps_dir(&path) {

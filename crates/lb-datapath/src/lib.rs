@@ -6,7 +6,8 @@
 //! behind live links.
 //!
 //! [`Datapath`] has four parts, each with the folder of its methods: [`Links`] (`attach/`), [`ServiceMaps`]
-//! (`services/`), [`Flows`] and [`Stats`]. `resize/` replaces the maps and the programs, so it needs the whole.
+//! (`services/`), [`Flows`] and [`Stats`]. `resize/` replaces the maps and the programs, so it needs the whole. So does
+//! `host/`, whose [`HostWriter`] decides when `attach/` is used.
 //! `kernel/` and `maps/` depend on none of these.
 #![deny(unsafe_code)]
 
@@ -15,9 +16,9 @@ mod detach;
 mod error;
 mod flows;
 pub mod heap;
+mod host;
 mod kernel;
 mod load;
-mod loopback_forwarding;
 mod maps;
 mod neighbours;
 mod open;
@@ -53,17 +54,25 @@ pub use self::{
         translated_sockets::TranslatedSockets,
         usage::{FlowTableUsage, SnatPortPool},
     },
+    host::{
+        failure::{FailureKind, HostFailure},
+        interfaces::AttachedHook,
+        plan::{
+            HookObstacle, HookPurpose, HostPart, HostPlan, HostSetting, Planned, PlannedHook,
+            PlannedInterfaces, PlannedNodeVeth, PlannedPods,
+        },
+        writer::HostWriter,
+    },
     kernel::{
         drivers::{
             DriverWithResetOnXdpAttach, can_send_redirected_frames, has_fast_xdp_driver,
             hides_headers_from_xdp, identify_cards, may_reset_link_for_xdp,
         },
-        ethtool::disable_lro,
         preflight::{
             BPFFS, PinLifetime, check_bpf_prerequisites, check_socket_lb_prerequisites,
             mount_bpffs_if_missing,
         },
-        promiscuous::PromiscuousCards,
+        promiscuous::{PromiscuousCards, needs_promiscuous_mode},
         syscall::repeat_interrupted_call,
         tc_mechanism::RequestedTcMechanism,
         xtables::{has_legacy_rules, read_legacy_tables},

@@ -1,19 +1,12 @@
 //! Opens the datapath, either creating it or reusing the maps that a previous agent has pinned.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
-    attach::{
-        firewall::EndPoint,
-        socket::SOCKET_PROGRAMS,
-        tc::{AttachRole, TcHook},
-    },
+    attach::{firewall::EndPoint, socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
     heap,
     load::{
@@ -65,9 +58,6 @@ pub struct Links {
     pub(super) ebpf: Ebpf,
     /// The TC hooks to which this agent has attached its own programs.
     pub(super) own_tc_hooks: BTreeSet<TcHook>,
-    /// The devices that may have pins, for each role whose pins have been listed. It saves listing those of all pods at
-    /// each change.
-    pub(super) devices_with_pins: BTreeMap<AttachRole, BTreeSet<u32>>,
     /// The kernel's IDs of the TC programs that this agent has loaded.
     pub(super) loaded_tc_program_ids: BTreeSet<u32>,
     /// The interfaces that the previous agent was attached to without native XDP.
@@ -185,7 +175,6 @@ impl Datapath {
                 options: Arc::clone(&options),
                 ebpf,
                 own_tc_hooks: BTreeSet::new(),
-                devices_with_pins: BTreeMap::new(),
                 loaded_tc_program_ids: BTreeSet::new(),
                 interfaces_inherited_without_native_xdp: BTreeSet::new(),
                 sk_lookup_link: None,

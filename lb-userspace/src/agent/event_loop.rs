@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use lb_api::server::PendingRequest;
-use lb_datapath::DrainedSlots;
+use lb_datapath::{DrainedSlots, HostPart};
 use lb_health::CheckResult;
 use lb_linux::{net::NetlinkEvents, timer::Timer};
 use lb_model::timers::TICK_INTERVAL;
@@ -65,19 +65,19 @@ pub(super) async fn handle_events(
             changes = sources.network.wait_for_changes_or_carrier_loss(interfaces_with_carrier) => {
                 let changes = changes.context("watching for network changes")?;
                 state.datapath.services.invalidate_next_hops();
-                if changes.rules {
-                    state.node.firewall.follow_routing_rules();
+                // The host's new rules may divert questions, or expose a hidden route.
+                state.node.host.recheck(changes.rules.then_some(HostPart::QuestionRules));
+                // A pod's first connection may follow its veth within milliseconds.
+                let may_have_new_pod = !changes.links.is_empty() && state.datapath.serves_internal_clients();
+                if may_have_new_pod {
+                    state.node.host.request_device_scan();
                 }
-                let have_links_changed = !changes.links.is_empty();
                 if changes.affects_links_addresses_or_routes() {
                     state.node.host.invalidate_cache(changes.links);
                     network_batch_end.get_or_insert_with(|| Instant::now() + NETWORK_CHANGE_BATCH_DELAY);
                 }
-                if have_links_changed && !changes.carrier_lost {
-                    state.node.attach_to_new_pods(&mut state.datapath).await;
-                }
                 // Clients get no answer until another node takes over, so do not wait for the batch.
-                Outdated::MAPS.when(changes.carrier_lost)
+                Outdated::MAPS.when(changes.carrier_lost) | Outdated::HOST.when(changes.rules || may_have_new_pod)
             }
             () = wait_for_deadline(network_batch_end) => {
                 network_batch_end = None;

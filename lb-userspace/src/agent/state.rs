@@ -3,7 +3,7 @@
 //! A handler records what has happened, and returns the stages that are [`Outdated`] now. Only
 //! [`AgentState::reconcile`] runs them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use lb_datapath::{Datapath, PinLifetime, heap};
 use lb_findings::{Finding, FindingId};
@@ -21,12 +21,13 @@ use crate::{
     connections::{self, Connections, rules::Event},
     forwarding::{INHERITED_CONFIG_DESCRIPTION, LocalNode},
     report::Monitor,
-    runtime::{event_log::EventLog, outdated::Outdated, stop_signals::StopReason},
+    runtime::{
+        event_log::EventLog,
+        outdated::{Outdated, RECONCILE_GRACE_PERIOD},
+        stop_signals::StopReason,
+    },
     vips::{Vips, floating::FloatingAddresses},
 };
-
-/// Time for which reconciles must keep failing before that is a trouble.
-const RECONCILE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time for which the frontends on the host's addresses take new clients after a stop, which bridges a stop and a start.
 const SERVICE_AFTER_STOP: Duration = Duration::from_secs(60);
@@ -63,8 +64,7 @@ impl AgentState {
         }
     }
 
-    /// Brings up the datapath: fills the BPF maps, then attaches the programs, then starts answering ARP
-    /// and NDP for VIPs.
+    /// Takes the first configuration, and reconciles. Until the maps are usable, the plan keeps the previous agent's programs.
     ///
     /// # Errors
     ///
@@ -74,13 +74,8 @@ impl AgentState {
         let snapshot = self.node.host.snapshot().await?;
         self.node
             .record_host_addresses(&snapshot, self.vips.ownership());
+        let has_inherited_config = self.node.applied.has_services();
         let source = &mut self.node.source;
-        let has_inherited_config = !self
-            .node
-            .applied
-            .bpf_map_contents
-            .lookup_table_by_service
-            .is_empty();
         match first_outcome {
             // Only the maps still hold the last valid version of an invalid object, so leave them
             // unchanged.
@@ -107,20 +102,19 @@ impl AgentState {
             }
             Err(rejected) => return Err(invalid_configuration_error(&rejected)),
         }
-        let interfaces = self
-            .node
-            .select_interfaces_at_startup(&snapshot, &self.datapath)
-            .await?;
-        match self.write_maps(&snapshot, &interfaces).await {
-            Err(error) if has_inherited_config => {
+        self.node.adopt_previous_agent(&snapshot, &self.datapath)?;
+        let reconciled = self.reconcile_host_and_maps().await;
+        let fatal = self.node.host.writer().list_fatal_failures();
+        let fatal = Vec::from_iter(fatal.map(|failure| failure.message.as_str()));
+        anyhow::ensure!(fatal.is_empty(), fatal.join("\n"));
+        match reconciled {
+            Err(error) if !self.node.host.has_attached() => return Err(error),
+            Err(error) if self.node.applied.applied_at.is_none() => {
                 tracing::error!("{error:#}; the previous agent's settings remain in effect");
             }
-            written => written?,
+            Err(error) => tracing::warn!("{error:#}; trying again"),
+            Ok(()) => {}
         }
-        connections::suppress_resets_at_startup(self.node.peers.gossip(), &self.datapath)?;
-        self.node
-            .attach_programs_at_startup(&snapshot, &mut self.datapath)
-            .await?;
         // Netlink's change events are not being processed yet.
         self.node.host.invalidate_cache(ChangedLinks::All);
         self.reconcile(Outdated::MAPS).await;
@@ -254,12 +248,19 @@ impl AgentState {
         }
         // This follows the announcements, because it may wait for the disk, and because a Service gets another
         // address if another host turns out to use its own.
-        let have_addresses_changed = outdated != Outdated::NOTHING
-            && (self.node).reconcile_addresses(self.vips.ownership(), outdated.addresses);
-        if outdated.maps || have_addresses_changed {
+        let have_addresses_changed =
+            (outdated.addresses || outdated.maps || outdated.announcements)
+                && (self.node).reconcile_addresses(self.vips.ownership(), outdated.addresses);
+        // The pass over the maps repeats a failed plan, and reports its error.
+        let are_maps_outdated = outdated.maps
+            || have_addresses_changed
+            || outdated.host
+                && (self.node.apply_host_plan(&mut self.datapath).await.is_err()
+                    || self.node.are_maps_behind_host());
+        if are_maps_outdated {
             self.report_new_failures();
             self.failures.clear();
-            if let Err(error) = self.reconcile_maps().await {
+            if let Err(error) = self.reconcile_host_and_maps().await {
                 self.failures.push(report_failure("maps", &error));
                 self.node.source.status.is_latest_config_applied &= self.node.is_desired_applied();
             }
@@ -281,52 +282,48 @@ impl AgentState {
 
     /// Logs a failure at once, because its retry may succeed before the findings are due.
     fn report_new_failures(&mut self) {
-        if !self
-            .failures
-            .iter()
-            .all(|failure| self.monitor.has_reported(failure))
-        {
+        let of_host = self.node.host.list_failures();
+        let of_programs = of_host.filter(|failure| failure.id() == FindingId::AttachFailed);
+        let has_new_failure = (self.failures.iter().cloned().chain(of_programs))
+            .any(|failure| !self.monitor.has_reported(&failure));
+        if has_new_failure {
             self.update_findings();
         }
     }
 
-    async fn reconcile_maps(&mut self) -> anyhow::Result<()> {
-        let (snapshot, previous_links) = self.node.host.refresh_links().await?;
+    /// Applies the host's plan before the maps are written, so that the host has what they will rely on, and afterwards, so
+    /// that it follows their new frontends and loses what they no longer need.
+    async fn reconcile_host_and_maps(&mut self) -> anyhow::Result<()> {
+        let (node, datapath) = (&mut self.node, &mut self.datapath);
+        let (snapshot, previous_links) = node.host.refresh_links().await?;
         self.vips.record_links(&snapshot, &previous_links);
-        self.node
-            .record_host_addresses(&snapshot, self.vips.ownership());
-        self.node
-            .attach_programs(
-                &snapshot,
-                &previous_links,
-                &mut self.datapath,
-                &mut self.failures,
-            )
-            .await?;
-        let attached = self.node.host.links().bpf_attachments.values();
-        let attached = attached.map(|attachment| (attachment.ifindex, attachment.is_native_xdp));
-        self.write_maps(&snapshot, &attached.collect()).await?;
-        self.node.adapt_host_to_maps(&mut self.datapath).await
+        node.record_host_addresses(&snapshot, self.vips.ownership());
+        node.select_interfaces(&snapshot, datapath).await?;
+        let prepared = node.apply_host_plan(datapath).await;
+        if node.host.has_attached() {
+            node.follow_attached_links(&snapshot, &previous_links);
+        }
+        let written = self.write_maps(&snapshot).await;
+        let (node, datapath) = (&mut self.node, &mut self.datapath);
+        if !node.host.are_maps_usable() && (written.is_ok() || node.applied.has_services()) {
+            connections::suppress_resets_at_startup(node.peers.gossip(), datapath)?;
+            node.host.record_usable_maps();
+        }
+        let routed = node.host.sync_policy_routing_of_replies(datapath).await;
+        let followed = node.apply_host_plan(datapath).await;
+        written.and(routed)?;
+        Ok(prepared.and(followed)?)
     }
 
-    /// Writes the maps. `attached` has the interfaces, each with whether it runs native XDP.
-    async fn write_maps(
-        &mut self,
-        snapshot: &NetworkSnapshot,
-        attached: &BTreeMap<u32, bool>,
-    ) -> anyhow::Result<()> {
+    async fn write_maps(&mut self, snapshot: &NetworkSnapshot) -> anyhow::Result<()> {
         self.vips.record_next_hops(
             &self.node.options,
             &self.node.source,
             self.node.host.links(),
             snapshot,
-            &attached.keys().copied().collect(),
+            &self.node.host.links().list_devices().into_keys().collect(),
         );
-        if let Some(change) = self
-            .node
-            .write_maps(snapshot, attached, &mut self.datapath)
-            .await?
-        {
+        if let Some(change) = self.node.write_maps(snapshot, &mut self.datapath).await? {
             self.monitor.on_maps_written(&change, &self.node, snapshot);
             self.connections
                 .record_event(Event::SnatAddressesLost(change.lost_snat_addresses));

@@ -195,9 +195,7 @@ impl Connections {
             &actions.gained_addresses,
             datapath.flows().snapshot_services(),
         );
-        node.host
-            .bridge_ports()
-            .prepare_conntrack_for_bridge_guests(gained);
+        node.host.prepare_conntrack_for_bridge_guests(gained);
         let is_served = |vip: IpAddr| services.has_role(vip.into(), AddressRoles::VIP);
         let previous_owners = vips.list_previous_owner_addresses(&node.peers, is_served);
         let mut result = datapath.set_previous_vip_owners(&previous_owners, gained);

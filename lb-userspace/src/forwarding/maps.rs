@@ -1,18 +1,25 @@
-//! Attaches the programs, and writes the desired state to their maps.
+//! Writes the desired state to the maps, and the plan to the host.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-use anyhow::Context;
-use lb_datapath::Datapath;
-use lb_findings::{Finding, FindingId};
+use lb_datapath::{Datapath, DatapathError, HostPlan};
 use lb_linux::net::{Link, NetError, NetworkSnapshot};
+use lb_model::FirewallScope;
 use lb_source::ConfigSource;
 
 use super::{LocalNode, wildcards};
-use crate::host::{HostConfig, HostNetwork, SelectionInputs};
+use crate::host::{HostNetwork, PlanInputs, SelectionInputs};
+
+/// The results of the host's plan on which the maps depend.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(super) struct HostReadiness {
+    /// The attached interfaces by index, each with whether it runs native XDP.
+    devices: BTreeMap<u32, bool>,
+    firewall_scope: Option<FirewallScope>,
+}
 
 /// The effects of a write of the maps that concern later stages.
 #[derive(Default)]
@@ -37,115 +44,101 @@ impl LocalNode {
         (&mut self.host, inputs)
     }
 
-    /// Selects the interfaces at startup. Returns those to write into the maps before anything is
-    /// attached, each with whether it runs native XDP.
-    pub(crate) async fn select_interfaces_at_startup(
+    /// Takes over what the previous agent has left on the host.
+    pub(crate) fn adopt_previous_agent(
         &mut self,
         snapshot: &NetworkSnapshot,
         datapath: &Datapath,
-    ) -> anyhow::Result<BTreeMap<u32, bool>> {
+    ) -> Result<(), DatapathError> {
         let (host, inputs) = self.borrow_for_selection(datapath);
-        host.select_interfaces_at_startup(snapshot, &inputs).await
+        host.adopt_previous_agent(snapshot, &inputs)
     }
 
-    /// Attaches the programs at startup, in place of those of the previous agent.
-    ///
-    /// # Errors
-    ///
-    /// Fails if attaching to an uplink or to the cgroup fails.
-    pub(crate) async fn attach_programs_at_startup(
+    /// Selects the interfaces for the present services and routes.
+    pub(crate) async fn select_interfaces(
         &mut self,
         snapshot: &NetworkSnapshot,
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
-        let config = HostConfig::new(&self.options, &self.source);
-        if let Err(error) = self.host.write_maps_at_startup(config, datapath).await {
-            tracing::warn!("{error:#}; trying again");
-        }
-        datapath.copy_flows_of_interrupted_resize()?;
-        let failures = self
-            .host
-            .attach_to_interfaces(snapshot, config, datapath)
-            .into_iter();
-        let failures = failures.filter_map(|failure| failure.is_fatal.then_some(failure.message));
-        let failures: Vec<String> = failures.collect();
-        anyhow::ensure!(failures.is_empty(), failures.join("\n"));
-        self.host.raise_conntrack_limits(datapath);
-        // The socket programs leave the pods to the programs on their veths, so those come first.
-        self.host
-            .attach_to_ports_and_veths(config, datapath)
-            .await?;
-        datapath.copy_flows_of_interrupted_resize()?;
-        datapath.attach_socket_programs(self.options.socket_lb_cgroup.as_deref())?;
-        self.firewall.record_first_attach();
-        Ok(datapath.remove_maps_of_other_abi_versions()?)
-    }
-
-    /// Selects the interfaces, and attaches the programs to them, to their bridge ports and to the
-    /// pods' veths. Adds a finding to `failures` for each interface that lacks them.
-    pub(crate) async fn attach_programs(
-        &mut self,
-        snapshot: &NetworkSnapshot,
-        previous_links: &BTreeMap<u32, Link>,
-        datapath: &mut Datapath,
-        failures: &mut Vec<Finding>,
+        datapath: &Datapath,
     ) -> Result<(), NetError> {
         let (host, inputs) = self.borrow_for_selection(datapath);
         host.select_interfaces(snapshot, &inputs).await?;
-        let config = HostConfig::new(&self.options, &self.source);
-        for failure in self.host.attach_to_interfaces(snapshot, config, datapath) {
-            failures.push(Finding::from_error(
-                FindingId::AttachFailed,
-                "interfaces",
-                failure.message,
-            ));
+        (self.firewall).follow_network(&self.options, snapshot, self.host.links());
+        Ok(())
+    }
+
+    /// Collects each component's part of the host's plan, and applies it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pods' veths cannot be read. The rest of the plan is applied all the same.
+    pub(crate) async fn apply_host_plan(
+        &mut self,
+        datapath: &mut Datapath,
+    ) -> Result<(), NetError> {
+        let peers = self.peers.forwarding().on_link_addresses();
+        let inputs = PlanInputs::new(&self.options, &self.source, peers.map(|(_, ip)| ip));
+        let scanned = self.host.scan_devices_if_due(&inputs, datapath).await;
+        if !self.host.has_attached() {
+            self.firewall.review_now(&self.applied.bpf_map_contents);
         }
-        self.host
-            .attach_to_ports_and_veths(config, datapath)
-            .await?;
+        let questions = (self.firewall).plan_questions(&self.applied, self.host.plans_programs());
+        let plan = HostPlan {
+            firewall_end_point: questions.firewall_end_point,
+            question_routes: questions.question_routes,
+            neighbours: self.peers.list_neighbours(),
+            ..self.host.plan_programs(&inputs)
+        };
+        self.host.apply(plan, datapath).await;
+        self.firewall.record_outcome(self.host.writer());
+        scanned
+    }
+
+    /// Tells the peers and the health checks about the attached links, which were `previous_links` before.
+    pub(crate) fn follow_attached_links(
+        &mut self,
+        snapshot: &NetworkSnapshot,
+        previous_links: &BTreeMap<u32, Link>,
+    ) {
+        self.host.refresh_xdp_redirect_targets();
         self.peers
             .follow_links(snapshot, self.host.links(), previous_links);
         if self.peers.has_own_outage_ended(self.host.links()) {
             self.backend_health.restart_checks();
         }
-        Ok(())
     }
 
-    /// Attaches the programs to new pod veths ahead of the next reconcile, because a pod's first
-    /// connection may follow within milliseconds.
-    pub(crate) async fn attach_to_new_pods(&mut self, datapath: &mut Datapath) {
-        let config = HostConfig::new(&self.options, &self.source);
-        if datapath.serves_internal_clients()
-            && let Err(error) = self.host.attach_to_ports_and_veths(config, datapath).await
-        {
-            tracing::warn!("{error}; new pods get the programs with the next attempt");
+    /// Returns whether the last plan has changed the host in a way that the maps must follow.
+    pub(crate) fn are_maps_behind_host(&self) -> bool {
+        self.read_host_readiness() != self.readiness_in_maps
+    }
+
+    fn read_host_readiness(&self) -> HostReadiness {
+        HostReadiness {
+            devices: self.host.links().list_devices(),
+            firewall_scope: self.firewall.describe_scope(self.host.has_attached()),
         }
     }
 
     /// Translates the desired state, after health checks and drains, into BPF map contents and
-    /// writes them. `attached` maps the index of each attached interface to whether it runs native
-    /// XDP. Without a valid configuration, writes only the interfaces and returns `None`.
+    /// writes them. Without a valid configuration, writes only the interfaces and returns `None`.
     pub(crate) async fn write_maps(
         &mut self,
         snapshot: &NetworkSnapshot,
-        attached: &BTreeMap<u32, bool>,
         datapath: &mut Datapath,
     ) -> anyhow::Result<Option<MapChange>> {
-        let mut node_facts = self.collect_node_facts(snapshot, attached).await?;
-        let attached: BTreeSet<u32> = attached.keys().copied().collect();
+        self.readiness_in_maps = self.read_host_readiness();
+        let HostReadiness {
+            devices,
+            firewall_scope,
+        } = self.readiness_in_maps.clone();
+        let mut node_facts = self.collect_node_facts(snapshot, &devices).await?;
+        node_facts.firewall_scope = firewall_scope;
+        let attached: BTreeSet<u32> = devices.into_keys().collect();
         let client_facing = attached
             .iter()
             .filter(|index| self.host.links().is_client_facing(**index));
         let mtus = client_facing.filter_map(|index| Some(snapshot.links.get(index)?.mtu));
         self.peers.configure_forwarding(mtus.min(), datapath);
-        self.host
-            .prepare_route_lookups(&node_facts, datapath)
-            .await?;
-        self.firewall
-            .follow_network(&self.options, snapshot, self.host.links());
-        node_facts.firewall_scope = self
-            .firewall
-            .prepare_host(&self.applied.bpf_map_contents, datapath);
         if let Some(configured) = self.addresses.desired() {
             (self.finishing_endpoints).record_endpoints(configured, &node_facts, &mut self.store);
         }
@@ -175,7 +168,6 @@ impl LocalNode {
             if self.peers.is_returning_from_own_outage() {
                 datapath.services.forget_previous_udp_backends();
             }
-            self.firewall.sync_host(&applied.bpf_map_contents, datapath);
             self.peers
                 .record_dsr_services(&applied.desired, dsr_frontends);
         }
@@ -186,24 +178,5 @@ impl LocalNode {
         }
         self.source.mark_pending_changes_applied();
         Ok(Some(change))
-    }
-
-    /// Adapts the host to the services that the maps now hold.
-    pub(crate) async fn adapt_host_to_maps(
-        &mut self,
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
-        if self.host.are_pod_veths_outdated(&self.options, datapath) {
-            self.host
-                .attach_to_ports_and_veths(HostConfig::new(&self.options, &self.source), datapath)
-                .await?;
-        }
-        self.host.sync_policy_routing_of_replies(datapath).await?;
-        let resolved = self
-            .host
-            .keep_neighbours_resolved(self.peers.list_neighbours(), false);
-        resolved
-            .await
-            .context("no packets are forwarded to a node by DSR")
     }
 }

@@ -36,12 +36,12 @@ use lb_source::ConfigSource;
 pub(crate) use self::{desired::INHERITED_CONFIG_DESCRIPTION, maps::MapChange};
 use self::{
     drain_progress::DrainProgressCounter, finishing::FinishingEndpoints,
-    firewall::FirewallQuestions, health::BackendHealth, refused_clients::RefusedClients,
-    slow_start::SlowStarts, table_size::TableSizePeak,
+    firewall::FirewallQuestions, health::BackendHealth, maps::HostReadiness,
+    refused_clients::RefusedClients, slow_start::SlowStarts, table_size::TableSizePeak,
 };
 use crate::{
     addresses::{ServiceAddresses, TimerInputs},
-    host::{HostConfig, HostNetwork},
+    host::HostNetwork,
     options::Options,
     peers::{Peers, addresses::NodeNamesByEndpointIp},
     runtime::outdated::Outdated,
@@ -63,6 +63,7 @@ pub(crate) struct LocalNode {
     pub(crate) finishing_endpoints: FinishingEndpoints,
     pub(crate) firewall: FirewallQuestions,
     pub(crate) applied: AppliedState,
+    readiness_in_maps: HostReadiness,
     pub(crate) drain_progress: DrainProgressCounter,
 }
 
@@ -87,6 +88,7 @@ impl LocalNode {
             finishing_endpoints: FinishingEndpoints::new(&store, &options),
             firewall: FirewallQuestions::new(&options, &inherited_maps),
             applied: AppliedState::from_pinned_maps(inherited_maps),
+            readiness_in_maps: HostReadiness::default(),
             drain_progress: DrainProgressCounter::default(),
             store,
             options,
@@ -173,16 +175,14 @@ impl LocalNode {
             &self.applied.desired,
         );
         self.applied.trim_heap_if_idle();
-        self.host
-            .on_tick(HostConfig::new(&self.options, &self.source), datapath)
-            .await
+        let (maps, plan) = (&self.applied.bpf_map_contents, self.host.writer().plan());
+        let suspect_parts = self.firewall.on_tick(maps, plan);
+        self.host.recheck(suspect_parts);
+        self.host.on_tick(datapath)
             | self
                 .peers
-                .on_tick(&self.source, &mut self.host, &mut self.store, datapath)
+                .on_tick(&self.source, &self.host, &mut self.store, datapath)
                 .await
-            | self
-                .firewall
-                .on_tick(&self.applied.bpf_map_contents, datapath)
             | Outdated::MAPS.when(self.backend_health.release_returning_endpoints())
             | Outdated::MAPS.when(self.have_wildcards_new_listeners())
             | Outdated::MAPS.when(self.applied.force_recompile_if_shortage_retry_due(datapath))

@@ -1,16 +1,13 @@
-//! Prepares the host for the BPF program's route lookups where IP forwarding is off, so that backends on
-//! other machines work as they do behind a proxy.
+//! Plans the settings that the BPF program's route lookups need where IP forwarding is off, so that backends on other
+//! machines work as they do behind a proxy. Performs no I/O.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use lb_common::Family;
-use lb_datapath::{Datapath, disable_lro};
-use lb_linux::net::{self, Link, RouteKind};
+use lb_datapath::{HostFailure, HostPart, HostSetting};
+use lb_linux::net::{Link, RouteKind};
 
-use super::{backend_routes::BackendRoutes, links::HostInterfaces};
+use super::backend_routes::BackendRoutes;
 
 /// The name of the interface that the program names in place of one without forwarding.
 pub(crate) const LOOPBACK: &str = "lo";
@@ -18,93 +15,86 @@ pub(crate) const LOOPBACK: &str = "lo";
 /// The state of the route lookups for packets that arrive on an interface without forwarding.
 #[derive(Default)]
 pub(crate) struct RouteLookups {
-    /// The reason why they fail, for each interface index and address family for which they do.
-    obstacles: BTreeMap<(u32, Family), String>,
-    /// The interfaces on which large receive offload has been checked.
-    checked_for_lro: BTreeSet<u32>,
+    /// The interfaces with programs that do not forward a family, each with its parent device.
+    without_forwarding: BTreeMap<(u32, Family), Option<u32>>,
+    /// The interfaces whose packets would escape their rules or their VRF, if the loopback interface stood in.
+    with_own_routing: BTreeSet<(u32, Family)>,
+    families_of_services: BTreeSet<Family>,
+    has_remote_backends: bool,
+    /// The outcome of turning on forwarding for the loopback interface, for each family that the last plan has had.
+    outcomes: BTreeMap<Family, Result<(), String>>,
 }
 
 impl RouteLookups {
-    /// Enables the lookups in the families of the services and of the on-link `peers`, which get the
-    /// packets of both families by DSR. The interfaces with their `own_routing` are left out, because
-    /// their packets would escape the rules or the VRF.
-    pub(super) fn enable(
+    /// Records the interfaces with programs that are `without_forwarding`, and the services' needs.
+    pub(super) fn follow_network<'a>(
         &mut self,
-        links: &HostInterfaces,
+        without_forwarding: impl Iterator<Item = (&'a Link, Family)>,
+        with_own_routing: &BTreeSet<(u32, Family)>,
         routes: &BackendRoutes,
-        peers: &BTreeMap<String, IpAddr>,
-        own_routing: &BTreeSet<(u32, Family)>,
-        datapath: &Datapath,
     ) {
-        self.obstacles.clear();
-        let mut families = routes.list_families();
-        families.extend(peers.values().map(|ip| Family::of(*ip)));
+        self.without_forwarding = without_forwarding
+            .map(|(link, family)| ((link.index, family), link.parent))
+            .collect();
+        self.with_own_routing.clone_from(with_own_routing);
+        self.families_of_services = routes.list_families();
         let mut groups = routes.backends_grouped_by_route.iter();
-        let has_remote_backends = groups.any(|group| group.route.kind == RouteKind::Unicast);
-        let plan = links.plan();
-        for family in families {
-            let indices = plan.interfaces.keys().chain(&plan.side_interfaces);
-            let mut refusing: Vec<&Link> = indices
-                .filter_map(|index| links.by_index.get(index))
-                .collect();
-            refusing.retain(|link| net::is_forwarding_off(family, &link.name));
-            for link in refusing.extract_if(.., |link| own_routing.contains(&(link.index, family)))
-            {
-                let obstacle = "a routing rule or a VRF applies to that interface";
-                self.obstacles
-                    .insert((link.index, family), obstacle.to_owned());
-            }
-            if refusing.is_empty() {
+        self.has_remote_backends = groups.any(|group| group.route.kind == RouteKind::Unicast);
+    }
+
+    /// Returns the settings for the families of the services, and for those of the on-link peers, which get the packets of
+    /// both families by DSR.
+    pub(super) fn plan_settings(
+        &self,
+        families_of_peers: &BTreeSet<Family>,
+    ) -> BTreeSet<HostSetting> {
+        let families = &self.families_of_services | families_of_peers;
+        let mut settings = BTreeSet::new();
+        for (&(index, family), &parent) in &self.without_forwarding {
+            if !families.contains(&family) || self.with_own_routing.contains(&(index, family)) {
                 continue;
             }
-            if let Err(obstacle) = enable_on_loopback(family, datapath) {
-                let keys = refusing.iter().map(|link| (link.index, family));
-                self.obstacles
-                    .extend(keys.map(|key| (key, obstacle.clone())));
-            } else if has_remote_backends {
-                for link in refusing {
-                    self.disable_lro_once(link);
-                }
+            settings.insert(HostSetting::LoopbackForwarding(family));
+            // LRO costs the host speed, so it goes only once packets can be forwarded.
+            if self.has_remote_backends && self.outcomes.get(&family) == Some(&Ok(())) {
+                let devices = [index].into_iter().chain(parent);
+                settings.extend(devices.map(HostSetting::LroOff));
             }
         }
+        settings
+    }
+
+    pub(super) fn record_outcome(
+        &mut self,
+        settings: &BTreeSet<HostSetting>,
+        failures: &[HostFailure],
+    ) {
+        let outcomes = settings.iter().filter_map(|&setting| {
+            let HostSetting::LoopbackForwarding(family) = setting else {
+                return None;
+            };
+            let mut failures = failures.iter();
+            let failure = failures.find(|failure| failure.part == HostPart::Setting(setting));
+            Some((
+                family,
+                failure.map_or(Ok(()), |failure| Err(failure.message.clone())),
+            ))
+        });
+        self.outcomes = outcomes.collect();
     }
 
     /// Returns the reason why packets of `family` need forwarding on the interface `index` to reach another
     /// machine, if they do.
     pub(crate) fn find_obstacle(&self, index: u32, family: Family) -> Option<&str> {
-        self.obstacles.get(&(index, family)).map(String::as_str)
-    }
-
-    fn disable_lro_once(&mut self, link: &Link) {
-        let name = &link.name;
-        for index in [Some(link.index), link.parent].into_iter().flatten() {
-            match self
-                .checked_for_lro
-                .insert(index)
-                .then(|| disable_lro(index))
-            {
-                None | Some(Ok(false)) => {}
-                Some(Ok(true)) => tracing::info!("{name}: turned LRO off, as forwarding would"),
-                Some(Err(error)) => tracing::warn!(
-                    "{name}: turning LRO off failed: {error}; run `ethtool -K {name} lro off`"
-                ),
-            }
+        self.without_forwarding.get(&(index, family))?;
+        match self.with_own_routing.contains(&(index, family)) {
+            true => Some("a routing rule or a VRF applies to that interface"),
+            false => self
+                .outcomes
+                .get(&family)?
+                .as_ref()
+                .err()
+                .map(String::as_str),
         }
     }
-}
-
-fn enable_on_loopback(family: Family, datapath: &Datapath) -> Result<(), String> {
-    if net::is_forwarding_off(family, LOOPBACK) {
-        datapath
-            .links
-            .enable_forwarding_on_loopback(family)
-            .map_err(|error| {
-                format!("turning it on for {LOOPBACK} in its place failed: {error}")
-            })?;
-        tracing::info!(
-            "turned {} forwarding on for {LOOPBACK}, which lets Naru look up routes and makes the host no router",
-            family.name()
-        );
-    }
-    Ok(())
 }

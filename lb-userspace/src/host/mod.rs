@@ -3,19 +3,20 @@
 pub(crate) mod attach_mode;
 pub(crate) mod attach_turns;
 pub(crate) mod backend_routes;
-mod bridge_ports;
-mod conntrack;
+mod devices;
 pub(crate) mod discovery;
 pub(crate) mod forwarding;
 mod hooks;
+mod interface_plan;
 pub(crate) mod links;
 mod netlink_cache;
 pub(crate) mod own_name;
-mod plan;
+mod planning;
 mod pods;
 mod route_sources;
 pub(crate) mod rule_job;
 mod selection;
+mod settling;
 mod side_interfaces;
 mod silence;
 
@@ -26,80 +27,34 @@ use std::{
 };
 
 use lb_common::AddressRoles;
-use lb_datapath::Datapath;
+use lb_datapath::{Datapath, HostWriter};
 use lb_findings::{Finding, FindingId};
 use lb_linux::net::{
-    ChangedLinks, Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind,
+    self, ChangedLinks, Link, NetError, NetlinkClient, NetworkSnapshot, Route, RouteKind,
     is_local_endpoint,
 };
-use lb_model::{DesiredState, Node, NodeFacts};
 
-pub(crate) use self::selection::SelectionInputs;
 use self::{
-    backend_routes::BackendRoutes,
-    bridge_ports::BridgePorts,
-    forwarding::RouteLookups,
-    hooks::HookMonitor,
-    links::{AttachFailure, HostInterfaces},
-    netlink_cache::NetlinkCache,
-    pods::{PodVethInputs, PodVeths},
+    backend_routes::BackendRoutes, devices::GuestDevices, forwarding::RouteLookups,
+    hooks::HookMonitor, links::HostInterfaces, netlink_cache::NetlinkCache,
     silence::SilentInterfaceMonitor,
 };
-use crate::{
-    options::{Options, interfaces},
-    runtime::outdated::Outdated,
-    state::source::ConfigSourceState,
-};
+pub(crate) use self::{planning::PlanInputs, selection::SelectionInputs};
+use crate::runtime::outdated::Outdated;
 
 /// The host's network as the agent knows it, and the attachments of the programs.
 pub(crate) struct HostNetwork {
     netlink: NetlinkClient,
     cache: NetlinkCache,
     links: HostInterfaces,
-    pod_veths: PodVeths,
-    bridge_ports: BridgePorts,
+    devices: GuestDevices,
     hook_monitor: HookMonitor,
     silent_interfaces: SilentInterfaceMonitor,
     route_lookups: RouteLookups,
     /// The endpoints without a node name that were on this host when they last had a route.
     local_endpoints: BTreeSet<IpAddr>,
-    conntrack_findings: Vec<Finding>,
-}
-
-/// The configuration on which the attachments depend.
-#[derive(Clone, Copy)]
-pub(crate) struct HostConfig<'a> {
-    options: &'a Options,
-    desired: Option<&'a DesiredState>,
-    /// This node's Node object, if the configuration has one.
-    node: Option<&'a Node>,
-}
-
-impl<'a> HostConfig<'a> {
-    pub(crate) fn new(options: &'a Options, source: &'a ConfigSourceState) -> Self {
-        Self {
-            options,
-            desired: source.desired_with_network_facts.as_ref(),
-            node: source.find_node(&options.node_name),
-        }
-    }
-
-    fn build_pod_veth_inputs(
-        self,
-        snapshot: &'a NetworkSnapshot,
-        links: &'a HostInterfaces,
-        default_route_interfaces: &'a [u32],
-        datapath: &Datapath,
-    ) -> PodVethInputs<'a> {
-        PodVethInputs {
-            snapshot,
-            links,
-            default_route_interfaces,
-            node: self.node,
-            needs_service_dnat: needs_dnat_for_internal_clients(self.options, datapath),
-            serves_unnamed_interfaces: interfaces::is_discovery_enabled(&self.options.interfaces),
-        }
-    }
+    writer: HostWriter,
+    are_maps_usable: bool,
 }
 
 impl HostNetwork {
@@ -108,13 +63,13 @@ impl HostNetwork {
             netlink,
             cache: NetlinkCache::default(),
             links: HostInterfaces::default(),
-            pod_veths: PodVeths::default(),
-            bridge_ports: BridgePorts::default(),
+            devices: GuestDevices::default(),
             hook_monitor: HookMonitor::default(),
             silent_interfaces: SilentInterfaceMonitor::default(),
             local_endpoints: BTreeSet::new(),
             route_lookups: RouteLookups::default(),
-            conntrack_findings: Vec::new(),
+            writer: HostWriter::default(),
+            are_maps_usable: false,
         }
     }
 
@@ -141,17 +96,13 @@ impl HostNetwork {
         &self.silent_interfaces
     }
 
-    pub(crate) const fn bridge_ports(&self) -> &BridgePorts {
-        &self.bridge_ports
-    }
-
     pub(crate) const fn route_lookups(&self) -> &RouteLookups {
         &self.route_lookups
     }
 
     /// Returns the pods' veths by name, each with the reason why it cannot bypass the host's stack.
     pub(crate) const fn bypass_blockers(&self) -> &BTreeMap<String, Option<&'static str>> {
-        &self.pod_veths.host_stack_bypass_blockers
+        &self.devices.pods.host_stack_bypass_blockers
     }
 
     /// Forgets the cached links, addresses and routes, after the kernel has reported a change.
@@ -202,74 +153,12 @@ impl HostNetwork {
         Ok(self.local_endpoints.clone())
     }
 
-    /// Writes the maps that describe this host. They are empty in a new agent, whose programs get packets as soon
-    /// as they are attached. Each reconcile writes them again, and reports a failure.
-    pub(crate) async fn write_maps_at_startup(
-        &mut self,
-        config: HostConfig<'_>,
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
-        let snapshot = self.snapshot().await?;
-        let uplinks = self
-            .cache
-            .find_default_routes(&self.netlink)
-            .await?
-            .list_interfaces();
-        let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
-        self.pod_veths
-            .write_maps(inputs, (&self.netlink, &mut self.cache), datapath)
-            .await;
-        self.links.write_attached_vlans(&snapshot, datapath)?;
-        self.sync_policy_routing_of_replies(datapath).await
-    }
-
-    /// Attaches the programs to the selected interfaces, and detaches them from all others.
-    pub(crate) fn attach_to_interfaces(
-        &mut self,
-        snapshot: &NetworkSnapshot,
-        config: HostConfig<'_>,
-        datapath: &mut Datapath,
-    ) -> Vec<AttachFailure> {
-        self.links
-            .sync_attachments(config.options, config.desired, datapath, snapshot)
-    }
-
-    /// Attaches the programs to the ports of the attached bridges, to the pods' veths and to the node veth.
-    pub(crate) async fn attach_to_ports_and_veths(
-        &mut self,
-        config: HostConfig<'_>,
-        datapath: &mut Datapath,
-    ) -> Result<(), NetError> {
-        let snapshot = self.snapshot().await?;
-        // The ports come first: a veth's programs take a container on an attached bridge for a pod
-        // until its port is in `LINK_PROPERTIES`.
-        let attached = self.links.list_interfaces_with_programs();
-        self.bridge_ports
-            .sync_attachments(&snapshot, &attached, &self.netlink, datapath)
-            .await;
-        let uplinks = self
-            .cache
-            .find_default_routes(&self.netlink)
-            .await?
-            .list_interfaces();
-        let inputs = config.build_pod_veth_inputs(&snapshot, &self.links, &uplinks, datapath);
-        self.pod_veths
-            .sync_attachments(inputs, (&self.netlink, &mut self.cache), datapath)
-            .await;
-        Ok(())
-    }
-
-    /// Returns whether the maps have changed the pods' need for DNAT since their veths were attached.
-    pub(crate) fn are_pod_veths_outdated(&self, options: &Options, datapath: &Datapath) -> bool {
-        self.pod_veths.is_service_dnat_enabled != needs_dnat_for_internal_clients(options, datapath)
-    }
-
     /// Makes the datapath route replies by their source address if a policy routing rule matches a
     /// VIP as the source. Replies to a VIP that is a SNAT source need the same second route lookup,
     /// because the stack has routed them to the VIP and not to the client.
     pub(crate) async fn sync_policy_routing_of_replies(
         &self,
-        datapath: &mut Datapath,
+        datapath: &Datapath,
     ) -> anyhow::Result<()> {
         let rule_sources = self.netlink.policy_rule_source_prefixes().await?;
         let mut frontends = datapath.services.addresses();
@@ -285,52 +174,27 @@ impl HostNetwork {
         Ok(())
     }
 
-    /// Lets the program look up routes for the packets of interfaces without forwarding, where that is safe.
-    pub(crate) async fn prepare_route_lookups(
-        &mut self,
-        node_facts: &NodeFacts,
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
-        let snapshot = self.snapshot().await?;
-        let mut own_routing = match self.cache.interfaces_with_own_routing.take() {
-            Some(cached) => cached,
-            None => {
-                self.netlink
-                    .list_interfaces_with_own_routing(&snapshot)
-                    .await?
-            }
-        };
-        self.cache.interfaces_with_own_routing = Some(own_routing.clone());
-        let wanted = BTreeSet::from_iter(self.links.list_wanted_interfaces());
-        own_routing.retain(|(index, _)| wanted.contains(index));
-        datapath
-            .services
-            .set_interfaces_with_own_routing(&own_routing)?;
-        self.route_lookups.enable(
-            &self.links,
-            &self.cache.backend_routes,
-            &node_facts.on_link_peer_addresses,
-            &own_routing,
-            datapath,
-        );
-        Ok(())
+    /// Finds the interfaces to which XDP can redirect frames.
+    pub(crate) fn refresh_xdp_redirect_targets(&mut self) {
+        self.links.refresh_xdp_redirect_targets();
     }
 
-    /// Asks the kernel to keep these neighbours resolved. `is_due` repeats an unchanged request.
-    pub(crate) async fn keep_neighbours_resolved(
-        &mut self,
-        neighbours: BTreeSet<(u32, IpAddr)>,
-        is_due: bool,
-    ) -> Result<(), NetError> {
-        if self.cache.installed_peer_neighbours.take().as_ref() != Some(&neighbours) || is_due {
-            self.netlink.keep_neighbours_resolved(&neighbours).await?;
+    /// Updates netfilter conntrack, in the background, for the connections of a bridge's guests to the
+    /// VIPs that this node has `gained`. Those connections could otherwise hang when a VIP leaves this
+    /// node.
+    pub(crate) fn prepare_conntrack_for_bridge_guests(&self, gained: &BTreeSet<IpAddr>) {
+        if gained.is_empty() || self.devices.ports.as_known().is_none_or(BTreeMap::is_empty) {
+            return;
         }
-        self.cache.installed_peer_neighbours = Some(neighbours);
-        Ok(())
-    }
-
-    pub(crate) fn raise_conntrack_limits(&mut self, datapath: &Datapath) {
-        self.conntrack_findings = conntrack::raise_limits(datapath);
+        let vips = gained.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = net::relax_conntrack_for_bridged_connections(&vips) {
+                tracing::warn!(
+                    "updating conntrack: {error}; the connections of the bridge's guests may hang \
+                     when an address leaves this node (the kernel needs the module nf_conntrack_netlink)"
+                );
+            }
+        });
     }
 
     /// Looks for attached interfaces that receive nothing. `list_nodes` returns the addresses of
@@ -352,45 +216,16 @@ impl HostNetwork {
         Ok(Outdated::ANNOUNCEMENTS.when(cut_off_before != list_cut_off(monitor)))
     }
 
-    /// Checks and repairs the hooks of the programs, and scans the bridge ports and the pods' veths if that is due.
-    pub(crate) async fn on_tick(
-        &mut self,
-        config: HostConfig<'_>,
-        datapath: &mut Datapath,
-    ) -> Outdated {
-        self.raise_conntrack_limits(datapath);
-        let have_hooks_changed = self.hook_monitor.check_hooks(&mut self.links, datapath);
-        // The reconcile repeats a failed scan, and reports its error.
-        let has_scan_failed = (self.pod_veths.is_scan_due() || self.bridge_ports.is_scan_due())
-            && self
-                .attach_to_ports_and_veths(config, datapath)
-                .await
-                .is_err();
-        self.pod_veths
-            .report_veth_coverage_to_socket_programs(datapath);
-        Outdated::MAPS.when(
-            self.links.refresh_xdp_redirect_targets() || have_hooks_changed || has_scan_failed,
-        )
-    }
-
     pub(crate) fn list_findings(&self) -> impl Iterator<Item = Finding> {
-        let pods = self.pod_veths.problems.iter().map(|text| ("pods", text));
-        let ports = self.bridge_ports.problems.iter();
-        pods.chain(ports.map(|text| ("bridge ports", text)))
-            .map(|(subject, text)| Finding::from_error(FindingId::AttachFailed, subject, text))
+        let obstacles = self.devices.pods.obstacles.iter();
+        obstacles
+            .map(|text| Finding::from_error(FindingId::AttachFailed, "pods", text))
+            .chain(self.list_failures())
             .chain(self.links.list_findings())
             .chain(self.hook_monitor.list_findings())
             .chain(self.silent_interfaces.list_findings())
-            .chain(self.conntrack_findings.iter().cloned())
     }
 }
 
-/// Returns whether the TC programs must apply DNAT to the packets that pods and the node's processes
-/// send to services. While another service proxy such as kube-proxy runs, this is needed only if Naru
-/// itself serves a service address for those clients.
-fn needs_dnat_for_internal_clients(options: &Options, datapath: &Datapath) -> bool {
-    let detector = options.kube_proxy_detector.as_ref();
-    datapath.serves_internal_clients()
-        && (detector.is_none_or(|detector| detector.status.borrow().is_served_by_naru())
-            || datapath.services.needs_internal_client_programs())
-}
+#[cfg(test)]
+mod tests;

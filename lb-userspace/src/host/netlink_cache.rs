@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
 };
 
@@ -38,9 +37,6 @@ pub(crate) struct NetlinkCache {
     pub(crate) backend_routes: BackendRoutes,
     /// The routes to the other nodes and to BGP peers.
     pub(crate) routes_to_peers: RouteCache,
-    /// The interface index and address of the peers whose neighbour entries the kernel was last
-    /// asked to keep resolved.
-    pub(crate) installed_peer_neighbours: Option<BTreeSet<(u32, IpAddr)>>,
 }
 
 impl NetlinkCache {

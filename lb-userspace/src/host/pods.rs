@@ -1,6 +1,6 @@
-//! Keeps the programs attached to the host side of pod veth pairs, where they translate the pods'
-//! packets for services and let traffic bypass the host's network stack. Also maintains the node
-//! veth, which does the same translation for the node's own processes.
+//! Plans the programs on the host side of pod veth pairs, where they translate the pods' packets for services and let
+//! traffic bypass the host's network stack. Also plans the node veth, which does the same translation for the node's own
+//! processes. Performs no I/O.
 
 use std::{
     collections::BTreeMap,
@@ -8,24 +8,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{
-    Family, PodVeth,
-    internal::{self, LOOPBACK_IFINDEX},
-};
-use lb_datapath::{Datapath, DatapathError};
-use lb_linux::net::{
-    self, FrontendAliasRoute, Link, LinkKind, NetlinkClient, NetworkSnapshot, TcFilterQdisc,
-};
+use lb_common::PodVeth;
+use lb_datapath::{PlannedNodeVeth, PlannedPods};
+use lb_linux::net::{FrontendAliasRoute, Link, LinkKind, NetworkSnapshot, TcFilterQdisc};
 use lb_model::{Node, TcMechanism};
 
-use super::{links::HostInterfaces, netlink_cache::NetlinkCache};
+use super::{links::HostInterfaces, settling::SettlingDevices};
 
-/// Interval between scans of the pod veths. Polling is needed because no notification arrives when
-/// another program attaches beside Naru's.
-const SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The age that a veth must have before it gets a clsact qdisc. The `bandwidth` CNI plugin adds an
-/// ingress qdisc to a new veth, and fails if a clsact qdisc is there.
-pub(super) const CLSACT_MIN_VETH_AGE: Duration = Duration::from_secs(1);
 /// The longest time until a new veth has its clsact filters, which the next tick attaches.
 const CLSACT_ATTACH_DELAY: Duration = Duration::from_secs(3);
 /// The names of interfaces whose presence shows that Cilium or Calico's eBPF mode runs the pod network.
@@ -37,209 +26,87 @@ const MIN_MTU: u32 = 1280;
 
 /// The host-side veths of the local pods, as of the last scan.
 #[derive(Default)]
-pub(crate) struct PodVeths {
+pub(super) struct PodVeths {
+    pub(super) planned: PlannedPods,
     /// For each veth by name, the reason why its packets cannot bypass the host's stack, or `None`
     /// if they can.
-    pub(crate) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
-    /// The reasons why pods or the node's own processes lack the TC programs.
-    pub(crate) problems: Vec<String>,
-    /// Whether DNAT of the packets that pods and the node's processes send to services was enabled at
-    /// the last scan of the veths.
-    pub(crate) is_service_dnat_enabled: bool,
-    /// The time at which each veth may get the programs, by interface index.
-    earliest_attach_time_by_ifindex: BTreeMap<u32, Instant>,
-    /// Whether every pod veth has the TC programs that translate its packets, except those that are too
-    /// new to attach to.
-    are_all_attached: bool,
-    /// The routes that lead the node's own sockets to the veth pair on which their packets are
-    /// translated. `None` while that pair is not set up.
-    routes_to_service_aliases: Option<Vec<FrontendAliasRoute>>,
-    last_scan_at: Option<Instant>,
+    pub(super) host_stack_bypass_blockers: BTreeMap<String, Option<&'static str>>,
+    /// The reasons why veths cannot be in the plan.
+    pub(super) obstacles: Vec<String>,
+    settling: SettlingDevices,
 }
 
 /// The state of the host from which the pod veths are selected.
 #[derive(Clone, Copy)]
-pub(crate) struct PodVethInputs<'a> {
-    pub(crate) snapshot: &'a NetworkSnapshot,
-    pub(crate) links: &'a HostInterfaces,
+pub(super) struct PodVethInputs<'a> {
+    pub(super) snapshot: &'a NetworkSnapshot,
+    pub(super) links: &'a HostInterfaces,
     /// The interfaces of the default routes.
-    pub(crate) default_route_interfaces: &'a [u32],
+    pub(super) default_route_interfaces: &'a [u32],
+    /// The qdisc for TC filters of each interface that has one.
+    pub(super) filter_qdiscs: &'a BTreeMap<u32, TcFilterQdisc>,
+    /// Tells whether the veth with an index has the TCX programs of other software.
+    pub(super) has_foreign_programs: &'a dyn Fn(u32) -> bool,
     /// This node's Node object, if the configuration has one.
-    pub(crate) node: Option<&'a Node>,
-    /// Whether TC programs must apply DNAT to the packets that pods and the node's processes send to
-    /// services.
-    pub(crate) needs_service_dnat: bool,
+    pub(super) node: Option<&'a Node>,
     /// Whether clients are also served on the interfaces that `--interface` does not name.
-    pub(crate) serves_unnamed_interfaces: bool,
+    pub(super) serves_unnamed_interfaces: bool,
+    pub(super) tc_mechanism: TcMechanism,
+    pub(super) stack_bypass: StackBypass,
+}
+
+/// The operator's choice about bypassing the host's stack.
+#[derive(Clone, Copy)]
+pub(super) struct StackBypass {
+    pub(super) is_enabled: bool,
+    /// Whether the packets also bypass the queues and the programs of other software.
+    pub(super) ignores_other_software: bool,
 }
 
 impl PodVeths {
-    /// Returns whether the periodic scan is due, or a veth is waiting for the programs.
-    pub(crate) fn is_scan_due(&self) -> bool {
-        let is_old = |time: Instant| time.elapsed() >= SCAN_INTERVAL;
-        self.last_scan_at.is_none_or(is_old) || self.is_any_veth_awaiting_attach()
+    pub(super) fn is_any_veth_waiting(&self) -> bool {
+        self.settling.is_any_waiting()
     }
 
-    fn is_any_veth_awaiting_attach(&self) -> bool {
-        let mut attach_times = self.earliest_attach_time_by_ifindex.values();
-        attach_times.any(|time| Some(*time) > self.last_scan_at)
+    /// Leaves all pods to the socket programs until the next scan, because some may be unknown.
+    pub(super) const fn serve_pods_at_sockets(&mut self) {
+        self.planned.attach_delay = None;
     }
 
-    /// Writes the node's addresses and the pods' veths to the maps, and returns the veths that need the programs.
-    pub(crate) async fn write_maps(
+    /// Plans the programs for the present veths. `needs_service_dnat` says that they must translate the packets that pods
+    /// and the node's processes send to services.
+    pub(super) fn plan_veths(
         &mut self,
         inputs: PodVethInputs<'_>,
-        network: (&NetlinkClient, &mut NetlinkCache),
-        datapath: &mut Datapath,
-    ) -> BTreeMap<u32, PodVeth> {
-        self.problems.clear();
-        self.is_service_dnat_enabled = inputs.needs_service_dnat;
-        let prepared = match inputs.needs_service_dnat {
-            true => write_node_addresses_and_interfaces(inputs, datapath),
-            false => datapath.services.remove_node_veth_for_host_processes(),
-        };
-        if let Err(error) = prepared {
-            self.problems.push(error.to_string());
-        }
-        self.write_pod_veths(inputs, network, datapath)
-            .await
-            .unwrap_or_else(|error| {
-                self.are_all_attached = false;
-                self.problems
-                    .push(format!("attaching to the veths of pods failed: {error:#}"));
-                BTreeMap::new()
-            })
-    }
-
-    /// Attaches the programs to the pod veths and the node veth, and detaches them where they are
-    /// no longer needed.
-    pub(crate) async fn sync_attachments(
-        &mut self,
-        inputs: PodVethInputs<'_>,
-        (network, cache): (&NetlinkClient, &mut NetlinkCache),
-        datapath: &mut Datapath,
+        needs_service_dnat: bool,
+        now: Instant,
     ) {
-        let veths = self.write_maps(inputs, (network, cache), datapath).await;
-        let failures = datapath.links.attach_to_pod_veths(&veths);
-        self.are_all_attached &= failures.is_empty();
-        self.problems
-            .extend(failures.iter().map(ToString::to_string));
-        if inputs.needs_service_dnat
-            && let Err(error) = self.sync_node_veth(inputs, network, datapath).await
-        {
-            self.problems.push(error.to_string());
-        }
-        self.report_veth_coverage_to_socket_programs(datapath);
-    }
-
-    /// Tells the cgroup socket programs whether all pod veths have the TC programs, and how soon a new
-    /// veth gets them. The socket programs load-balance for the pods whose veth lacks the TC programs.
-    /// Call it on every tick.
-    pub(crate) fn report_veth_coverage_to_socket_programs(&self, datapath: &Datapath) {
-        let attach_delay = match self.is_any_veth_awaiting_attach() {
-            true => CLSACT_ATTACH_DELAY,
-            false => Duration::ZERO,
-        };
-        let attach_delay = self.are_all_attached.then_some(attach_delay);
-        if let Err(error) = datapath
-            .services
-            .publish_which_pods_have_tc_programs(attach_delay)
-        {
-            tracing::warn!("{error}; new pods are served at the socket");
-        }
-    }
-
-    async fn sync_node_veth(
-        &mut self,
-        inputs: PodVethInputs<'_>,
-        network: &NetlinkClient,
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<()> {
-        let routes = select_alias_routes(inputs);
-        let stack_end = net::find_node_veth().map(|veth| veth.host_stack_end_ifindex);
-        let ends = inputs.snapshot.links.values();
-        let mut is_intact = stack_end.is_some()
-            && ends.filter(|link| link.is_node_veth()).all(|link| link.up)
-            && !net::is_node_veth_filter_strict();
-        for route in &routes {
-            let family = Family::of(route.source);
-            for (addr, egress) in [
-                (
-                    internal::snat_addr_for_host_process_flows(family),
-                    stack_end,
-                ),
-                (
-                    internal::frontend_alias_prefix(family),
-                    Some(LOOPBACK_IFINDEX),
-                ),
-            ] {
-                // The lookup also subscribes to changes of the route.
-                is_intact &= network.route_to(addr.to_ip()).await?.egress_ifindex == egress;
-            }
-        }
-        if !is_intact || self.routes_to_service_aliases.as_ref() != Some(&routes) {
-            self.routes_to_service_aliases = None;
-            datapath.set_up_node_veth_for_host_processes(&routes)?;
-            self.routes_to_service_aliases = Some(routes);
-        }
-        Ok(())
-    }
-
-    async fn write_pod_veths(
-        &mut self,
-        inputs: PodVethInputs<'_>,
-        (network, cache): (&NetlinkClient, &mut NetlinkCache),
-        datapath: &mut Datapath,
-    ) -> anyhow::Result<BTreeMap<u32, PodVeth>> {
-        let pods: Vec<&Link> = select_pod_veths(inputs).collect();
-        let uses_clsact = datapath.links.tc_mechanism() == TcMechanism::Clsact;
-        let mut links = inputs.snapshot.links.values();
-        let translates = inputs.needs_service_dnat
+        let snapshot = inputs.snapshot;
+        let uses_clsact = inputs.tc_mechanism == TcMechanism::Clsact;
+        let mut links = snapshot.links.values();
+        let translates = needs_service_dnat
             && !links.any(|link| BPF_CNI_INTERFACES.contains(&link.name.as_str()));
-        let now = Instant::now();
-        let is_first_scan = self.last_scan_at.replace(now).is_none();
-        let attach_time = match uses_clsact && translates && !is_first_scan {
-            true => now + CLSACT_MIN_VETH_AGE,
-            false => now,
-        };
-        let known_times = std::mem::take(&mut self.earliest_attach_time_by_ifindex);
-        self.earliest_attach_time_by_ifindex = pods
-            .iter()
-            .map(|link| {
-                (
-                    link.index,
-                    *known_times.get(&link.index).unwrap_or(&attach_time),
-                )
-            })
-            .collect();
-        let qdiscs = match pods.is_empty() {
-            true => Default::default(),
-            false => cache.list_filter_qdiscs(network).await?,
-        };
-        self.are_all_attached = translates;
+        let pods: Vec<&Link> = select_pod_veths(inputs).collect();
+        let indices = pods.iter().map(|link| link.index);
+        (self.settling).record_scan(indices, uses_clsact && translates, now);
         self.host_stack_bypass_blockers.clear();
+        self.obstacles.clear();
         let mut veths = BTreeMap::new();
         for link in pods {
-            let qdisc = qdiscs.get(&link.index);
-            let blocker =
-                find_host_stack_bypass_blocker(link, qdisc.is_some() && !uses_clsact, datapath);
+            let blocker = find_host_stack_bypass_blocker(link, inputs);
             self.host_stack_bypass_blockers
                 .insert(link.name.clone(), blocker);
-            let may_bypass_stack = blocker.is_none() && datapath.flows().is_stack_bypass_enabled();
+            let may_bypass_stack = blocker.is_none() && inputs.stack_bypass.is_enabled;
+            let qdisc = inputs.filter_qdiscs.get(&link.index);
             if translates && uses_clsact && qdisc == Some(&TcFilterQdisc::Ingress) {
-                self.are_all_attached = false;
-                self.problems.push(format!(
+                self.obstacles.push(format!(
                     "the veth {} has an ingress qdisc, which leaves no room for Naru's clsact \
                      filters, so all pods of this node are served at the socket; use Linux 6.6 or \
                      newer, or remove the pod's bandwidth limit",
                     link.name
                 ));
-            } else if (translates || may_bypass_stack)
-                && self.earliest_attach_time_by_ifindex[&link.index] <= now
-            {
-                let master = link
-                    .master
-                    .and_then(|index| inputs.snapshot.links.get(&index));
+            } else if (translates || may_bypass_stack) && self.settling.has_settled(link.index) {
+                let master = link.master.and_then(|index| snapshot.links.get(&index));
                 let bridge = master.filter(|master| master.kind == LinkKind::Bridge);
                 let veth = PodVeth {
                     bridge_ifindex: bridge.map_or(0, |bridge| bridge.index),
@@ -248,8 +115,15 @@ impl PodVeths {
                 veths.insert(link.index, veth);
             }
         }
-        datapath.set_pod_veths(&veths)?;
-        Ok(veths)
+        let attach_delay = match self.settling.is_any_waiting() {
+            true => CLSACT_ATTACH_DELAY,
+            false => Duration::ZERO,
+        };
+        self.planned = PlannedPods {
+            veths,
+            attach_delay: (translates && self.obstacles.is_empty()).then_some(attach_delay),
+            node_veth: needs_service_dnat.then(|| plan_node_veth(inputs)),
+        };
     }
 }
 
@@ -274,38 +148,31 @@ fn select_pod_veths(inputs: PodVethInputs<'_>) -> impl Iterator<Item = &Link> {
 }
 
 /// Returns the reason why other software must see every packet of a veth, if there is one.
-fn find_host_stack_bypass_blocker(
-    link: &Link,
-    has_foreign_filters: bool,
-    datapath: &Datapath,
-) -> Option<&'static str> {
-    if datapath.flows().bypasses_stack_despite_third_party_tc() {
+fn find_host_stack_bypass_blocker(link: &Link, inputs: PodVethInputs<'_>) -> Option<&'static str> {
+    if inputs.stack_bypass.ignores_other_software {
         None
     } else if link.has_qdisc_other_than_noqueue {
         Some("a queue limits its rate")
-    } else if has_foreign_filters {
-        Some("other TC filters are attached")
-    } else if datapath.flows().is_stack_bypass_enabled()
-        && datapath.links.has_third_party_tcx_programs(link.index)
+    } else if inputs.tc_mechanism != TcMechanism::Clsact
+        && inputs.filter_qdiscs.contains_key(&link.index)
     {
+        Some("other TC filters are attached")
+    } else if inputs.stack_bypass.is_enabled && (inputs.has_foreign_programs)(link.index) {
         Some("other BPF programs are attached")
     } else {
         None
     }
 }
 
-fn write_node_addresses_and_interfaces(
-    inputs: PodVethInputs<'_>,
-    datapath: &mut Datapath,
-) -> Result<(), DatapathError> {
+fn plan_node_veth(inputs: PodVethInputs<'_>) -> PlannedNodeVeth {
     let podless = inputs.snapshot.list_non_pod_interfaces_with_address();
-    datapath
-        .services
-        .set_non_pod_interfaces(podless.filter(|_| inputs.serves_unnamed_interfaces))?;
-    let addresses = inputs.snapshot.host_addresses().into_iter();
-    datapath
-        .services
-        .set_node_addresses(&select_alias_routes(inputs), addresses)
+    PlannedNodeVeth {
+        routes: select_alias_routes(inputs),
+        node_addresses: inputs.snapshot.host_addresses(),
+        non_pod_interfaces: podless
+            .filter(|_| inputs.serves_unnamed_interfaces)
+            .collect(),
+    }
 }
 
 /// Returns one route per IP family in which the node has an address. It leads to the substitute

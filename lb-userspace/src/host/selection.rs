@@ -1,16 +1,17 @@
 //! Selects the interfaces to attach to. That precedes each write of the maps, so the interface that
 //! leads to a new backend is attached before that backend gets a connection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kube_core::{Selector, SelectorExt};
+use lb_common::Family;
 use lb_compile::image::MapImage;
-use lb_datapath::{AttachMode, Datapath};
-use lb_linux::net::{NetError, NetworkSnapshot};
+use lb_datapath::{AttachMode, Datapath, DatapathError, HostPart};
+use lb_linux::net::{self, NetError, NetworkSnapshot};
 use lb_model::{DesiredState, Node, Pool};
 use lb_source::ConfigSource;
 
-use super::{HostNetwork, discovery::InterfaceDiscoveryInputs, plan::PlanOptions};
+use super::{HostNetwork, discovery::InterfaceDiscoveryInputs, interface_plan::PlanOptions};
 use crate::{options::Options, state::apply::list_announceable_vips};
 
 /// The services, peers and options that decide which interfaces Naru needs.
@@ -23,47 +24,28 @@ pub(crate) struct SelectionInputs<'a> {
 }
 
 impl HostNetwork {
-    /// Selects the interfaces at startup. Returns the indices of those to write into the maps
-    /// before anything is attached, each with whether it runs native XDP. For a new interface the
-    /// flag is false, because the mode is known only after attaching.
-    pub(crate) async fn select_interfaces_at_startup(
+    /// Takes over the interfaces and the SNAT addresses that the previous agent has left.
+    pub(crate) fn adopt_previous_agent(
         &mut self,
         snapshot: &NetworkSnapshot,
         inputs: &SelectionInputs<'_>,
-    ) -> anyhow::Result<BTreeMap<u32, bool>> {
-        let mut inherited = inputs.datapath.links.attached_interfaces()?;
+    ) -> Result<(), DatapathError> {
+        let (links, devices) = (&inputs.datapath.links, &inputs.maps.devices);
+        let mut attached = links.attached_interfaces()?;
         // Side interfaces have no entry, and must not get a role for having been attached.
-        let devices = &inputs.maps.devices;
-        inherited.retain(|index| devices.is_empty() || devices.contains_key(index));
+        attached.retain(|index| devices.is_empty() || devices.contains_key(index));
+        let allows_xdp = inputs.options.attach_mode != AttachMode::Tc;
+        let attached = attached.into_iter();
+        let attached = attached.map(|index| (index, allows_xdp && links.has_native_xdp(index)));
         self.links
-            .adopt_interfaces_of_previous_agent(&inherited, snapshot);
-        for (&index, device) in &inputs.maps.devices {
+            .adopt_interfaces_of_previous_agent(attached.collect(), snapshot);
+        for (&index, device) in devices {
             for source in [device.snat_v4, device.snat_v6] {
                 self.links
                     .record_fallback_snat_address(index, source.addr.to_ip(), snapshot);
             }
         }
-        self.select_interfaces(snapshot, inputs).await?;
-        let mut initial: BTreeSet<u32> = self.links.interfaces_selected_for_attachment().collect();
-        // The previous agent's programs are forwarding traffic, so an additional interface must not
-        // appear in the maps until it is attached.
-        if !initial.is_disjoint(&inherited) {
-            initial.retain(|index| inherited.contains(index));
-        }
-        // An interface with native XDP stays marked as native. If the maps lacked that mark
-        // even briefly, TC ingress would process packets that XDP has already rewritten.
-        let keeps_native = |index: u32| {
-            let device = inputs.maps.devices.get(&index);
-            matches!(
-                inputs.options.attach_mode,
-                AttachMode::Auto | AttachMode::Native
-            ) && inherited.contains(&index)
-                && device.is_some_and(|device| device.has_native_xdp != 0)
-        };
-        Ok(initial
-            .into_iter()
-            .map(|index| (index, keeps_native(index)))
-            .collect())
+        Ok(())
     }
 
     /// Updates the set of interfaces to attach to from the current services and routes.
@@ -166,6 +148,36 @@ impl HostNetwork {
             gossip: inputs.options.gossip.as_ref(),
         };
         self.links.update_plan(options, snapshot, discovery_inputs);
+        self.follow_selection(inputs.options.attach_mode, snapshot)
+            .await
+    }
+
+    /// Reads how the selected interfaces route, and makes the next plan follow them.
+    async fn follow_selection(
+        &mut self,
+        requested: AttachMode,
+        snapshot: &NetworkSnapshot,
+    ) -> Result<(), NetError> {
+        let with_own_routing = match &self.cache.interfaces_with_own_routing {
+            Some(cached) => cached.clone(),
+            None => {
+                // The network has changed, and a link that has been down has lost its neighbours.
+                self.writer.recheck([HostPart::Neighbours]);
+                let listed = self.netlink.list_interfaces_with_own_routing(snapshot);
+                (self.cache.interfaces_with_own_routing.insert(listed.await?)).clone()
+            }
+        };
+        let wanted = self.links.list_wanted_interfaces();
+        let without_forwarding = wanted
+            .filter_map(|index| snapshot.links.get(&index))
+            .flat_map(|link| [(link, Family::V4), (link, Family::V6)])
+            .filter(|(link, family)| net::is_forwarding_off(*family, &link.name));
+        let routes = &self.cache.backend_routes;
+        (self.route_lookups).follow_network(without_forwarding, &with_own_routing, routes);
+        (self.links).choose_hooks(requested, snapshot, with_own_routing);
+        self.devices.request_scan();
+        self.writer.recheck([HostPart::Interfaces]);
+        self.writer.retry_failures();
         Ok(())
     }
 }

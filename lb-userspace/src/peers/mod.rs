@@ -348,11 +348,11 @@ impl Peers {
         self.forwarding.neighbours_to_keep_resolved(&self.gossip)
     }
 
-    /// Reloads changed keys, keeps the peers' neighbour entries fresh, and probes the paths to them.
+    /// Reloads changed keys and probes the paths to the peers.
     pub(crate) async fn on_tick(
         &mut self,
         source: &ConfigSourceState,
-        host: &mut HostNetwork,
+        host: &HostNetwork,
         store: &mut StateStore,
         datapath: &mut Datapath,
     ) -> Outdated {
@@ -360,11 +360,6 @@ impl Peers {
         if let Some(desired) = &source.desired_with_network_facts {
             self.services.compare_files(&self.gossip, desired);
         }
-        // The reconcile repeats a failed request, and reports its error.
-        let has_request_failed = host
-            .keep_neighbours_resolved(self.list_neighbours(), true)
-            .await
-            .is_err();
         let have_endpoints_moved = self.addresses.record_peer_addresses(&self.gossip, source);
         let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await
             | self.check_return_paths(host, datapath).await;
@@ -373,12 +368,7 @@ impl Peers {
         self.excluded_nodes
             .record_whether_tick_received_packets(has_received_packets);
         let have_exclusions_changed = self.update_excluded_nodes(host.links());
-        Outdated::MAPS.when(
-            has_request_failed
-                || have_endpoints_moved
-                || have_paths_changed
-                || have_exclusions_changed,
-        )
+        Outdated::MAPS.when(have_endpoints_moved || have_paths_changed || have_exclusions_changed)
     }
 
     /// Probes whether packets forwarded by DSR reach each peer. Returns whether the way to forward

@@ -68,6 +68,11 @@ impl AppliedState {
         }
     }
 
+    /// Returns whether the maps hold any service, which may be the previous agent's.
+    pub(crate) fn has_services(&self) -> bool {
+        !self.bpf_map_contents.lookup_table_by_service.is_empty()
+    }
+
     /// Returns whether the maps were compiled from exactly these inputs.
     pub(crate) fn is_up_to_date(
         &self,

@@ -47,7 +47,7 @@ pub(crate) enum EndPoint {
 impl Datapath {
     /// Makes the firewall's questions end behind `last_stage`, which must not change. A repeated call restores the
     /// table if somebody has flushed it. Call this before a frontend asks.
-    pub fn attach_firewall_end_point(&mut self, last_stage: FilterStage) -> Result<()> {
+    pub(crate) fn attach_firewall_end_point(&mut self, last_stage: FilterStage) -> Result<()> {
         let table_error = |error| DatapathError::Load {
             program: "of Naru's table in nftables".to_owned(),
             reason: format_error_chain(error),
@@ -77,12 +77,10 @@ impl Datapath {
         detach_pins(list_end_point_pins(&pin_dir)?.difference(&pins))
     }
 
-    /// Removes the end point of the firewall's questions, and their routes. Call it once no frontend asks.
-    pub fn detach_firewall_end_point(&mut self) -> Result<()> {
+    /// Tells the programs that [`detach_end_point`] has removed the end point.
+    pub(crate) fn forget_firewall_end_point(&mut self) {
         self.links.firewall_end_point = None;
-        detach_end_point(&self.options.pin_dir)?;
         (self.services.maps).write_setting(Setting::QuestionStyle, 0);
-        Ok(())
     }
 
     fn attach_table_program(&mut self) -> Result<PathBuf> {

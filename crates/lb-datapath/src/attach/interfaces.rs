@@ -88,7 +88,7 @@ impl Datapath {
     }
 
     /// Fails while [`Self::attach`] with this `mode` would wait for the verifier.
-    pub fn prepare_attachment(&mut self, mode: Option<AttachMode>) -> Result<()> {
+    pub(crate) fn prepare_attachment(&mut self, mode: Option<AttachMode>) -> Result<()> {
         self.request_programs(match mode {
             None => &[TC_INGRESS_L3, TC_EGRESS_L3],
             Some(AttachMode::Tc) => &[],
@@ -159,16 +159,9 @@ impl Links {
         self.dispatcher_pins(ifindex).dispatcher
     }
 
-    /// Detaches the programs from every interface whose index is not in `keep`, including
-    /// interfaces that no longer exist. Pod veths and bridge ports are not affected. Returns the
-    /// indices of the detached interfaces.
-    pub fn detach_interfaces_except(&mut self, keep: &BTreeSet<u32>) -> Result<BTreeSet<u32>> {
-        self.detach_devices_of_role_except(AttachRole::Interface, keep)
-    }
-
     /// Removes generic XDP from all interfaces. Their TC programs do the same work, so that leaves no gap.
     pub(crate) fn detach_generic_xdp(&self) -> Result<()> {
-        for (index, pin) in self.list_link_pins_by_device_role(AttachRole::Interface)? {
+        for (_, index, pin) in list_device_pins(&self.options.pin_dir)? {
             if pin == self.link_pin_path(GENERIC_XDP_LINK, index) {
                 unpin::detach_and_remove(&pin)?;
             }
@@ -179,10 +172,9 @@ impl Links {
     /// Returns the indices of the interfaces that have pinned programs, excluding pod veths and bridge
     /// ports.
     pub fn attached_interfaces(&self) -> Result<BTreeSet<u32>> {
-        let pins = self
-            .list_link_pins_by_device_role(AttachRole::Interface)?
-            .into_iter();
-        Ok(pins.map(|(index, _)| index).collect())
+        let pins = list_device_pins(&self.options.pin_dir)?.into_iter();
+        let pins = pins.filter(|(role, ..)| *role == AttachRole::Interface);
+        Ok(pins.map(|(_, index, _)| index).collect())
     }
 
     /// Returns whether this agent or an earlier one has attached native XDP to an interface.
@@ -194,45 +186,6 @@ impl Links {
         let mut interfaces = self.attached_interfaces()?;
         interfaces.retain(|index| !self.has_native_xdp(*index));
         Ok(interfaces)
-    }
-
-    /// Lists the interface index and path of every link that is pinned for a device with the given
-    /// role.
-    fn list_link_pins_by_device_role(&self, role: AttachRole) -> Result<Vec<(u32, PathBuf)>> {
-        let dir = self.options.pin_dir.join(LINKS_DIR);
-        let paths = list_pins(&dir)?.into_iter().map(|name| dir.join(name));
-        let paths = paths.filter(|path| AttachRole::of_pin(path) == role);
-        Ok(paths
-            .filter_map(|path| Some((parse_interface_pin(&path)?.1, path)))
-            .collect())
-    }
-
-    /// Detaches the programs from every device with the given role whose index is not in `keep`.
-    /// Returns the indices of the affected devices.
-    pub(super) fn detach_devices_of_role_except(
-        &mut self,
-        role: AttachRole,
-        keep: &BTreeSet<u32>,
-    ) -> Result<BTreeSet<u32>> {
-        self.own_tc_hooks
-            .retain(|hook| hook.role != role || keep.contains(&hook.ifindex));
-        let mut detached = BTreeSet::new();
-        let known = self.devices_with_pins.remove(&role);
-        let pins = match known.is_some_and(|devices| devices.is_subset(keep)) {
-            true => Vec::new(),
-            false => self.list_link_pins_by_device_role(role)?,
-        };
-        for (index, path) in pins {
-            if !keep.contains(&index) {
-                unpin::detach_and_remove(&path)?;
-                if path == self.xdp_pin_path(index) {
-                    self.dispatcher_pins(index).remove_pins()?;
-                }
-                detached.insert(index);
-            }
-        }
-        self.devices_with_pins.insert(role, keep.clone());
-        Ok(detached)
     }
 
     /// Returns the pin path of an interface's link. The path contains the ifindex, because an
@@ -305,6 +258,38 @@ impl Links {
     fn dispatcher_pins(&self, ifindex: u32) -> DispatcherPins {
         DispatcherPins::for_interface(&self.options.pin_dir, ifindex)
     }
+}
+
+/// Detaches the programs that are pinned below `pin_dir` from each device that `may_keep` rejects for its role and index,
+/// including devices that no longer exist.
+pub(crate) fn detach_devices_except(
+    pin_dir: &Path,
+    may_keep: impl Fn(AttachRole, u32) -> bool,
+) -> Result<()> {
+    let mut pins = list_device_pins(pin_dir)?;
+    pins.retain(|(role, index, _)| !may_keep(*role, *index));
+    for (_, index, pin) in pins {
+        unpin::detach_and_remove(&pin)?;
+        if parse_interface_pin(&pin).is_some_and(|(kind, _)| kind == NATIVE_XDP_LINK) {
+            DispatcherPins::for_interface(pin_dir, index).remove_pins()?;
+        }
+    }
+    Ok(())
+}
+
+/// Lists the role and the index of the device, and the path, of each link below `pin_dir` that belongs to a device.
+fn list_device_pins(pin_dir: &Path) -> Result<Vec<(AttachRole, u32, PathBuf)>> {
+    let dir = pin_dir.join(LINKS_DIR);
+    let paths = list_pins(&dir)?.into_iter().map(|name| dir.join(name));
+    Ok(paths
+        .filter_map(|path| {
+            Some((
+                AttachRole::of_pin(&path),
+                parse_interface_pin(&path)?.1,
+                path,
+            ))
+        })
+        .collect())
 }
 
 /// Logs that a driver is about to get an XDP program, with a warning if it will reset the link.

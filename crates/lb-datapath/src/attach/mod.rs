@@ -1,6 +1,5 @@
 //! Attaches the programs to interfaces, veths and cgroups.
 
-pub(super) mod bridge_ports;
 pub(super) mod cgroup;
 pub(super) mod clsact;
 pub(super) mod dispatcher;

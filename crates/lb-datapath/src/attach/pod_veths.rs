@@ -19,7 +19,7 @@ use lb_linux::net;
 
 use super::tc::{AttachRole, Direction};
 use crate::{
-    Datapath, Links, ServiceMaps,
+    Datapath, ServiceMaps,
     error::{DatapathError, Result},
     options::Options,
 };
@@ -48,13 +48,9 @@ pub(crate) fn delete_node_veth_if_owned_by_pin_dir(pin_dir: &Path) -> Result<()>
 }
 
 impl Datapath {
-    /// Creates or repairs the veth pair that translates the packets of the node's own processes,
-    /// attaches the programs to it, and installs `routes`, which lead those packets there.
-    pub fn set_up_node_veth_for_host_processes(
-        &mut self,
-        routes: &[net::FrontendAliasRoute],
-    ) -> Result<()> {
-        let veth = net::configure_node_veth().map_err(DatapathError::HostTrafficVethPair)?;
+    /// Attaches the programs to the veth pair that translates the packets of the node's own processes, and tells the other
+    /// programs its indices.
+    pub(crate) fn attach_to_node_veth(&mut self, veth: HostTrafficVethPair) -> Result<()> {
         if self.services.maps.node_veth.get(0) != veth.to_word() {
             // The stack end of a new pair has the index of the deleted one.
             self.links.find_veths_and_ports_without_programs()?;
@@ -69,50 +65,30 @@ impl Datapath {
                 .attach_tc_program(AttachRole::PodVeth.hook(index, direction))?;
         }
         self.services.maps.node_veth.set(0, veth.to_word());
-        // The IPv4 route comes first, so that it exists even if IPv6 is disabled on new interfaces.
-        let mut routes = routes.iter();
-        routes
-            .try_for_each(|route| net::install_frontend_alias_and_hairpin_routes(route, veth))
-            .map_err(DatapathError::HostTrafficVethPair)
-    }
-
-    /// Writes the host ends of the pods' veths, by interface index, and detaches the programs from all other pods.
-    pub fn set_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Result<()> {
-        let node_veth = HostTrafficVethPair::from_word(self.services.maps.node_veth.get(0));
-        let mut kept: BTreeSet<u32> = veths.keys().copied().collect();
-        if node_veth != HostTrafficVethPair::default() {
-            kept.extend([
-                LOOPBACK_IFINDEX,
-                node_veth.host_stack_end_ifindex,
-                node_veth.nat_end_ifindex,
-            ]);
-        }
-        self.links
-            .detach_devices_of_role_except(AttachRole::PodVeth, &kept)?;
-        let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
-        let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
-        entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
-        let before = self.services.mirrored_maps.pod_veths.entries.clone();
-        self.services
-            .mirrored_maps
-            .pod_veths
-            .apply_diff(&before, &entries)?;
-        let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
-        self.services
-            .maps
-            .write_setting(Setting::BypassingVeths, bypassing.count() as u64);
         Ok(())
     }
 }
 
 impl ServiceMaps {
+    /// Writes the host ends of the pods' veths, by interface index.
+    pub(crate) fn set_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Result<()> {
+        let mut entries: OrdMap<u32, PodVeth> = veths.clone().into();
+        let bridges = veths.values().filter(|veth| veth.bridge_ifindex != 0);
+        entries.extend(bridges.map(|veth| (veth.bridge_ifindex, PodVeth::default())));
+        let before = self.mirrored_maps.pod_veths.entries.clone();
+        self.mirrored_maps.pod_veths.apply_diff(&before, &entries)?;
+        let bypassing = veths.values().filter(|veth| veth.may_bypass_stack != 0);
+        (self.maps).write_setting(Setting::BypassingVeths, bypassing.count() as u64);
+        Ok(())
+    }
+
     /// Sets the interfaces behind which there is no pod. Their packets to a service may be source-NATed
     /// to the node's address, on the veth pair that translates the packets of the node's own processes.
-    /// Call it before [`crate::Datapath::set_up_node_veth_for_host_processes`].
-    pub fn set_non_pod_interfaces(&mut self, indices: impl Iterator<Item = u32>) -> Result<()> {
+    pub(crate) fn set_non_pod_interfaces(&mut self, indices: &BTreeSet<u32>) -> Result<()> {
         let entries: OrdMap<u32, u8> = indices
+            .iter()
             .take(MAX_DEVICES)
-            .map(|index| (index, 1_u8))
+            .map(|index| (*index, 1_u8))
             .collect();
         let before = self.mirrored_maps.podless_devices.entries.clone();
         self.mirrored_maps
@@ -124,14 +100,14 @@ impl ServiceMaps {
     /// Writes the node's own addresses to the `NODE_ADDRESSES` map, each with the address by which pods
     /// see it. An ordinary address maps to itself. A loopback address maps to the source address of the
     /// route in `routes` that has the same address family.
-    pub fn set_node_addresses(
+    pub(crate) fn set_node_addresses(
         &mut self,
         routes: &[net::FrontendAliasRoute],
-        addresses: impl Iterator<Item = IpAddr>,
+        addresses: &BTreeSet<IpAddr>,
     ) -> Result<()> {
         let sources = routes.iter().map(|route| route.source);
         let loopback = sources.map(|ip| (Addr::loopback(Family::of(ip)), Addr::from(ip)));
-        let others = addresses.filter(|ip| !ip.is_loopback());
+        let others = addresses.iter().copied().filter(|ip| !ip.is_loopback());
         let entries: OrdMap<Addr, Addr> = loopback
             .chain(others.map(|ip| (Addr::from(ip), Addr::from(ip))))
             .take(MAX_NODE_ADDRESSES)
@@ -150,19 +126,15 @@ impl ServiceMaps {
         !self.mirrored_maps.socket_frontends.entries.is_empty() || self.maps.node_veth.get(0) != 0
     }
 
-    /// Deletes the veth pair for the packets of the node's own processes, if an earlier agent has left
-    /// one.
-    pub fn remove_node_veth_for_host_processes(&mut self) -> Result<()> {
-        self.maps
-            .node_veth
-            .set(0, HostTrafficVethPair::default().to_word());
-        delete_node_veth_if_owned_by_pin_dir(&self.options.pin_dir)
+    /// Tells the programs that the veth pair for the packets of the node's own processes is gone.
+    pub(crate) fn forget_node_veth(&mut self) {
+        (self.maps.node_veth).set(0, HostTrafficVethPair::default().to_word());
     }
 
     /// Tells the cgroup socket programs which pods have TC programs on their veth, and so need no load
     /// balancing at the socket. `attach_delay` is the longest time from the creation of a veth until it
     /// gets the TC programs. `None` means that some pod lacks them. Call it every second.
-    pub fn publish_which_pods_have_tc_programs(
+    pub(crate) fn publish_which_pods_have_tc_programs(
         &self,
         attach_delay: Option<Duration>,
     ) -> Result<()> {
@@ -213,16 +185,5 @@ impl ServiceMaps {
         map.remove_keys(others)?;
         map.insert_changed(cluster_ips.into_iter().map(|addr| (addr, 1)).collect())?;
         Ok(())
-    }
-}
-
-impl Links {
-    /// Attaches the programs to the veths that [`crate::Datapath::set_pod_veths`] has written. Returns the error of each
-    /// veth that exists but could not get the programs.
-    pub fn attach_to_pod_veths(&mut self, veths: &BTreeMap<u32, PodVeth>) -> Vec<DatapathError> {
-        let failures = veths.keys().filter_map(|&index| {
-            self.attach_to_transient_device(AttachRole::PodVeth, index, &Direction::BOTH)
-        });
-        failures.collect()
     }
 }

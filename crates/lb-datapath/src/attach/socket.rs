@@ -45,19 +45,12 @@ const CONNECT4: &str = "naru_connect4";
 
 impl Datapath {
     /// Attaches the socket programs to a cgroup (version 2), replacing those of a previous agent.
-    /// If `cgroup` is `None`, detaches them instead.
     ///
     /// During a replacement, the old and the new programs both run for a moment. No address is
     /// translated twice, because the first translation yields a backend address, which is not a
     /// frontend. However, a UDP socket that is translated in that moment sees the backend's address as
     /// its peer.
-    pub fn attach_socket_programs(&mut self, cgroup: Option<&Path>) -> Result<()> {
-        let Some(path) = cgroup else {
-            for (name, _) in SOCKET_PROGRAMS {
-                unpin::detach_and_remove(&self.links.cgroup_link_pin_path(name))?;
-            }
-            return Ok(());
-        };
+    pub(crate) fn attach_socket_programs(&mut self, path: &Path) -> Result<()> {
         let cgroup = File::open(path).map_err(DatapathError::from_io_error(path))?;
         let _lock = lock_cgroup(path);
         self.check_no_conflicting_agent_on_cgroup(path, &cgroup)?;
@@ -146,6 +139,12 @@ impl Links {
     pub(crate) fn cgroup_link_pin_path(&self, name: &str) -> PathBuf {
         self.options.pin_dir.join(LINKS_DIR).join(name)
     }
+}
+
+/// Detaches the socket programs that are pinned below `pin_dir`.
+pub(crate) fn detach_socket_programs(pin_dir: &Path) -> Result<()> {
+    let mut names = SOCKET_PROGRAMS.iter().rev();
+    names.try_for_each(|(name, _)| unpin::detach_and_remove(&pin_dir.join(LINKS_DIR).join(name)))
 }
 
 /// Locks the cgroup directory to serialize agents that attach to it at the same time. Any user can

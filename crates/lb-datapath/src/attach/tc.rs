@@ -57,7 +57,7 @@ pub enum Direction {
 /// The attachment point of one TC program: a device and a direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TcHook {
-    pub(super) role: AttachRole,
+    pub(crate) role: AttachRole,
     pub(crate) ifindex: u32,
     pub(crate) direction: Direction,
 }
@@ -206,9 +206,6 @@ impl Links {
         {
             return Ok(());
         }
-        if let Some(devices) = self.devices_with_pins.get_mut(&hook.role) {
-            devices.insert(hook.ifindex);
-        }
         // The other kind of attachment goes last, so that there is no gap. Packets pass both until
         // then, and only this version's program leaves a translated packet alone.
         let other_pin = hook.pin_path(&self.options, mechanism.other_mechanism());
@@ -250,7 +247,7 @@ impl Links {
     /// Attaches the TC programs to a device in all `directions`. Returns the error of a failed attempt,
     /// unless the device has disappeared. Pod veths and the bridge ports of virtual machines can
     /// disappear at any time.
-    pub(super) fn attach_to_transient_device(
+    pub(crate) fn attach_to_transient_device(
         &mut self,
         role: AttachRole,
         ifindex: u32,

@@ -36,7 +36,7 @@ impl ServiceMaps {
     /// Tells the programs on each parent interface to pass the frames of these VLANs, because the
     /// programs on the VLAN device, or on a device above it, handle them. Each VLAN is given as the
     /// parent's index and the VLAN ID.
-    pub fn set_attached_vlans(&mut self, vlans: &BTreeSet<(u32, u16)>) -> Result<()> {
+    pub(crate) fn set_attached_vlans(&mut self, vlans: &BTreeSet<(u32, u16)>) -> Result<()> {
         let properties = vlans.iter().map(|&(parent, id)| {
             (
                 LinkProperty::attached_vlan(parent, id),
@@ -51,7 +51,7 @@ impl ServiceMaps {
 impl Links {
     /// Turns off the stripping of VLAN tags on an interface, if it is on. Returns false if the
     /// driver keeps stripping them.
-    pub fn disable_vlan_stripping(&self, interface: &str, ifindex: u32) -> Result<bool> {
+    pub(crate) fn disable_vlan_stripping(&self, interface: &str, ifindex: u32) -> Result<bool> {
         let failed = |source| DatapathError::VlanStripping {
             interface: interface.to_owned(),
             state: "off",
@@ -91,12 +91,6 @@ impl Links {
             );
         }
         Ok(true)
-    }
-
-    /// Turns the stripping of VLAN tags on again wherever Naru has turned it off, except on the
-    /// interfaces in `keep`.
-    pub fn restore_vlan_stripping_except(&self, keep: &BTreeSet<u32>) -> Result<()> {
-        restore_vlan_stripping(&self.options.pin_dir, keep)
     }
 }
 

@@ -147,7 +147,7 @@ impl InterfaceFeatures {
 /// # Errors
 ///
 /// Fails if the driver rejects a request.
-pub fn disable_lro(ifindex: u32) -> io::Result<bool> {
+pub(crate) fn disable_lro(ifindex: u32) -> io::Result<bool> {
     const LRO: &str = "rx-lro";
     match InterfaceFeatures::open(ifindex)? {
         Some(features) if features.read_state(LRO)?.is_on => {

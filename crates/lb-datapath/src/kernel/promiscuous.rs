@@ -10,7 +10,7 @@ use std::{
     os::fd::{AsRawFd, OwnedFd},
 };
 
-use lb_linux::net::Link;
+use lb_linux::net::Card;
 use nix::{
     errno::Errno,
     libc,
@@ -21,6 +21,11 @@ use crate::error::{DatapathError, Result};
 
 const DRIVER_WITH_ARP_OFFLOAD: &str = "brcmfmac";
 
+/// Returns whether `card` must be promiscuous to announce a virtual IP.
+pub fn needs_promiscuous_mode(card: &Card) -> bool {
+    card.driver == DRIVER_WITH_ARP_OFFLOAD
+}
+
 /// The cards that this process keeps promiscuous. The kernel counts such requests and ends each with its socket, so
 /// the administrator's own setting stays, and a killed agent leaves nothing behind.
 #[derive(Default)]
@@ -29,16 +34,14 @@ pub struct PromiscuousCards {
 }
 
 impl PromiscuousCards {
-    /// Makes those of the `announcing` interfaces promiscuous that need it, and releases all others.
+    /// Makes the `cards`, which are names by index, promiscuous, and releases all others.
     ///
     /// # Errors
     ///
     /// Fails if the kernel refuses a request. The next call repeats it.
-    pub fn sync<'a>(&mut self, announcing: impl Iterator<Item = &'a Link>) -> Result<()> {
-        let cards = announcing.filter(|link| link.card.driver == DRIVER_WITH_ARP_OFFLOAD);
-        let cards = BTreeMap::from_iter(cards.map(|link| (link.index, &link.name)));
+    pub fn sync(&mut self, cards: &BTreeMap<u32, String>) -> Result<()> {
         (self.sockets_by_ifindex).retain(|index, _| cards.contains_key(index));
-        for (index, name) in cards {
+        for (&index, name) in cards {
             if let Entry::Vacant(entry) = self.sockets_by_ifindex.entry(index) {
                 let failed = |source| DatapathError::Promiscuous {
                     interface: name.clone(),

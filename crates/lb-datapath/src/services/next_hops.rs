@@ -1,6 +1,6 @@
 //! Configures how the BPF programs route packets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use lb_common::{
     BridgePort, Family, LinkProperty, Setting, link_property::LinkPropertyKind, tunnel,
@@ -38,7 +38,7 @@ impl ServiceMaps {
 
     /// Sets the ingress interfaces, by address family, for which a routing rule or a VRF selects another table.
     /// The FIB lookup for a packet from such an interface needs forwarding to be enabled on that interface.
-    pub fn set_interfaces_with_own_routing(
+    pub(crate) fn set_interfaces_with_own_routing(
         &mut self,
         interfaces: &BTreeSet<(u32, Family)>,
     ) -> Result<()> {
@@ -62,5 +62,13 @@ impl ServiceMaps {
             .link_properties
             .entries
             .contains_key(&property)
+    }
+
+    /// Writes the ports of the attached bridges, by index. TC ingress takes a port without its entry for an interface.
+    pub(crate) fn set_bridge_ports(&mut self, ports: &BTreeMap<u32, BridgePort>) -> Result<()> {
+        let ports = ports.iter();
+        let properties = ports.map(|(&index, &port)| (LinkProperty::bridge_port(index), port));
+        let map = &mut self.mirrored_maps.link_properties;
+        map.replace_properties(LinkPropertyKind::BridgePort, properties)
     }
 }

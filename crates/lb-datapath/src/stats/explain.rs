@@ -120,7 +120,7 @@ impl Links {
     /// Fails if the kernel rejects the program.
     pub fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
         let fd = match tc_program_name(hook) {
-            None => load_xdp_program(&mut self.ebpf, true)?.fd(),
+            None => load_xdp_program(&mut self.ebpf)?.fd(),
             Some(name) => load_tc_program(&mut self.ebpf, name)?.fd(),
         };
         fd.map_err(test_run_error)?
@@ -139,7 +139,7 @@ impl Links {
     ) -> Result<ProgTestRunOutput> {
         match tc_program_name(hook) {
             None => {
-                let xdp = load_xdp_program(&mut self.ebpf, true)?;
+                let xdp = load_xdp_program(&mut self.ebpf)?;
                 test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))
             }
             Some(name) => {

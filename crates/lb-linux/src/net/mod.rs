@@ -87,7 +87,7 @@ pub use self::{
     neighbour::NeighbourResolution,
     node_veth::{
         FrontendAliasRoute, configure_node_veth, delete_frontend_alias_routes, delete_node_veth,
-        find_node_veth, install_frontend_alias_and_hairpin_routes, is_node_veth_filter_strict,
+        find_node_veth, install_frontend_alias_and_hairpin_routes, is_node_veth_configured,
     },
     question_routes::{QuestionRoutes, is_question_delivered},
     route::{Route, RouteKind, is_local_endpoint},

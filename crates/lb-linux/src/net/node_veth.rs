@@ -38,6 +38,7 @@ use super::{
     blocking_request::send_blocking_request,
     forwarding::has_value,
     ipv4_settings::{Ipv4Setting, write_ipv4_setting},
+    query_link,
 };
 
 /// The name of the veth end into which the packets of the node's own processes are diverted.
@@ -83,11 +84,20 @@ pub fn find_node_veth() -> Option<HostTrafficVethPair> {
     })
 }
 
-/// Returns whether `naru-node` has a strict reverse path filter, which drops a reply whose source is routed elsewhere.
-/// udev applies `net.ipv4.conf.*.rp_filter` to each new interface, after [`configure_node_veth`] has returned.
-pub fn is_node_veth_filter_strict() -> bool {
-    let path = format!("/proc/sys/net/ipv4/conf/{STACK_END}/rp_filter");
-    has_value(Path::new(&path), "1")
+/// Returns whether the pair is as [`configure_node_veth`] leaves it. udev applies `net.ipv4.conf.*.rp_filter` to each new
+/// interface after that, and a strict filter drops a reply whose source is routed elsewhere.
+///
+/// # Errors
+///
+/// Fails if the kernel cannot be asked.
+pub fn is_node_veth_configured() -> io::Result<bool> {
+    let Some(veth) = find_node_veth() else {
+        return Ok(false);
+    };
+    // A veth has a carrier while both ends are up.
+    let link = query_link(veth.host_stack_end_ifindex)?;
+    let filter = format!("/proc/sys/net/ipv4/conf/{STACK_END}/rp_filter");
+    Ok(link.is_some_and(|link| link.carrier) && !has_value(Path::new(&filter), "1"))
 }
 
 /// Creates the veth pair through which the node's own processes reach services, unless it exists, and

@@ -1,4 +1,4 @@
-//! Decides which frontends let the host's firewall judge their new flows, and prepares the host for those questions.
+//! Decides which frontends let the host's firewall judge their new flows, and plans what the host needs for those questions.
 //! [`lb_common::firewall`] describes the method.
 //!
 //! A question is always safe, so on a host with a dropping rule each frontend asks until a review has spared it.
@@ -8,10 +8,9 @@ mod routing;
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
 
-use anyhow::Context;
 use lb_common::{AddressRoles, Frontend};
 use lb_compile::image::MapImage;
-use lb_datapath::Datapath;
+use lb_datapath::{FailureKind, HostPart, HostPlan, HostWriter, Planned};
 use lb_linux::net::{
     NetworkSnapshot, QuestionRoutes,
     nftables::{FilterStage, Interface},
@@ -25,7 +24,7 @@ use self::{
 use crate::{
     host::{links::HostInterfaces, rule_job::CheckJob},
     options::{Options, interfaces::is_discovery_enabled},
-    runtime::outdated::Outdated,
+    state::apply::AppliedState,
 };
 
 /// The interval of reviews. It is below a tick, so that each tick starts one.
@@ -40,25 +39,25 @@ pub(crate) struct FirewallQuestions {
     spared: Arc<BTreeSet<Frontend>>,
     network: HostFacts,
     host_addresses: BTreeSet<IpAddr>,
-    phase: Phase,
-    /// Whether the programs of a previous agent serve clients.
-    has_inherited_frontends: bool,
+    predecessor: Predecessor,
     routing: QuestionRouting,
     /// Whether any review has found a rule that needs a local address. A later one may see a half-done `ufw reload`, and
     /// the routes would then be missing when the rule is back.
     needs_hidden_routes: bool,
+    /// The reason why the host has no end point, although it is planned.
     end_point_error: Option<String>,
-    /// Whether an end point may exist, which also holds for that of a previous agent.
-    may_have_end_point: bool,
+    /// The reason why the host can never have the routes. After any other failure the frontends keep asking, so that a race
+    /// with another program lets no banned client in.
+    routes_obstacle: Option<String>,
 }
 
-/// The steps of a start. The first two write the maps after a review of their own, so that a start leaks no client.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The interfaces may have no programs yet, or those of a release that lets the kernel answer ARP probes.
-    BeforeAttach,
-    Attached,
-    Running,
+/// The programs that serve clients until this agent has attached its own. Only programs that ask keep the kernel from
+/// answering ARP for the addresses that have routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Predecessor {
+    Absent,
+    Asking,
+    NotAsking,
 }
 
 impl FirewallQuestions {
@@ -67,24 +66,34 @@ impl FirewallQuestions {
             true => FilterStage::Input,
             false => FilterStage::BeforeDnat,
         };
+        let mut devices = inherited_maps.devices.keys();
+        let has_programs =
+            devices.any(|index| options.datapath.has_pinned_tc_ingress_on_interface(*index));
+        let predecessor = if !has_programs || inherited_maps.frontends.is_empty() {
+            Predecessor::Absent
+        } else if is_any_asking(inherited_maps) {
+            Predecessor::Asking
+        } else {
+            Predecessor::NotAsking
+        };
+        let is_asking = !options.datapath.serves_api_server;
+        Self::succeed(predecessor, is_asking.then_some(last_stage))
+    }
+
+    fn succeed(predecessor: Predecessor, last_stage: Option<FilterStage>) -> Self {
         Self {
-            last_stage: (!options.datapath.serves_api_server).then_some(last_stage),
+            last_stage,
             job: CheckJob::default(),
             reviewed: Reviewed::default(),
             spared: Arc::default(),
             network: HostFacts::default(),
             host_addresses: BTreeSet::new(),
-            phase: Phase::BeforeAttach,
-            has_inherited_frontends: !inherited_maps.frontends.is_empty(),
+            predecessor,
             routing: QuestionRouting::default(),
             needs_hidden_routes: false,
             end_point_error: None,
-            may_have_end_point: true,
+            routes_obstacle: None,
         }
-    }
-
-    pub(super) const fn record_first_attach(&mut self) {
-        self.phase = Phase::Attached;
     }
 
     /// Records the host's interfaces and addresses.
@@ -121,88 +130,99 @@ impl FirewallQuestions {
         self.routing.follow_network(snapshot);
     }
 
-    /// Reacts to a change of the host's routing rules, which may divert questions or expose a hidden route meanwhile.
-    pub(crate) fn follow_routing_rules(&mut self) {
-        self.routing.follow_rules();
-    }
-
-    /// Prepares the host for the frontends in `maps` to ask, and returns those that may. Call it before the maps are
-    /// written.
-    pub(super) fn prepare_host(
-        &mut self,
-        maps: &MapImage,
-        datapath: &mut Datapath,
-    ) -> Option<FirewallScope> {
-        let last_stage = self.last_stage?;
-        if self.phase != Phase::Running {
-            match self.job.run_now(self.collect_inputs(last_stage, maps)) {
-                Ok(reviewed) => self.record_review(reviewed),
-                Err(error) => {
-                    tracing::debug!("reading the host's rules: {error}");
-                    self.reviewed.effects.may_stop = true;
-                    self.needs_hidden_routes = true;
-                }
+    /// Reviews the rules on this thread. A start does so before each plan, so that its first packet is judged.
+    pub(super) fn review_now(&mut self, maps: &MapImage) {
+        let Some(last_stage) = self.last_stage else {
+            return;
+        };
+        let review = self.collect_inputs(last_stage, maps, true);
+        match self.job.run_now(review) {
+            Ok(reviewed) => self.record_review(reviewed),
+            Err(error) => {
+                tracing::debug!("reading the host's rules: {error}");
+                self.reviewed.effects.may_stop = true;
+                self.needs_hidden_routes = true;
             }
         }
-        if self.phase == Phase::Attached {
-            self.phase = Phase::Running;
-        }
-        self.sync_host(maps, datapath);
-        self.describe_scope(maps)
     }
 
-    /// Reads the rules again if they have changed, and repairs the routes and the table.
-    pub(super) fn on_tick(&mut self, maps: &MapImage, datapath: &mut Datapath) -> Outdated {
+    /// Reviews the rules again if they have changed. Returns the parts of the `applied` plan that may be damaged.
+    pub(super) fn on_tick(&mut self, maps: &MapImage, applied: &HostPlan) -> Vec<HostPart> {
         let Some(last_stage) = self.last_stage else {
-            return Outdated::NOTHING;
+            return Vec::new();
         };
-        let before = self.describe_scope(maps);
         if let Some(reviewed) = self.job.take_output() {
             self.record_review(reviewed);
         }
         if self.job.is_due(REVIEW_INTERVAL) {
-            self.job.start(self.collect_inputs(last_stage, maps));
+            // Without a dropping rule, the frontends would only cost time. The first one is followed by another review.
+            let needs_frontends = self.reviewed.effects.may_stop;
+            let review = self.collect_inputs(last_stage, maps, needs_frontends);
+            self.job.start(review);
         }
-        self.routing.look_for_damage();
-        self.sync_host(maps, datapath);
-        Outdated::MAPS.when(self.describe_scope(maps) != before)
+        // `nft flush ruleset` removes an end point that is a table.
+        let mut parts = vec![HostPart::FirewallEndPoint];
+        let no_routes = QuestionRoutes::default();
+        let routes = applied.question_routes.as_known().unwrap_or(&no_routes);
+        // A lookup cannot show a hidden route, but a host with those has a table `local` of its own, which is cheap to list.
+        if self.routing.look_for_damage(&routes.vips) || routes.needs_hidden_routes {
+            parts.push(HostPart::QuestionRoutes);
+        }
+        parts
     }
 
-    /// Gives the host the end point and the routes that `maps` or their next version need, and no others.
-    pub(super) fn sync_host(&mut self, maps: &MapImage, datapath: &mut Datapath) {
-        let Some(last_stage) = self.last_stage else {
-            return;
+    /// Returns the end point and the routes that the `applied` maps or their next version need, as a plan that keeps
+    /// everything else. `has_own_programs` says that the same plan has this agent's programs.
+    pub(super) fn plan_questions(
+        &self,
+        applied: &AppliedState,
+        has_own_programs: bool,
+    ) -> HostPlan {
+        let mut plan = HostPlan::default();
+        let (Some(last_stage), maps) = (self.last_stage, &applied.bpf_map_contents) else {
+            return plan;
         };
-        if !self.reviewed.effects.may_stop && (!self.may_have_end_point || !is_any_asking(maps)) {
-            if self.may_have_end_point {
-                let detached = datapath.detach_firewall_end_point().map_err(Into::into);
-                record_error(&mut self.end_point_error, detached);
-                self.may_have_end_point = self.end_point_error.is_some();
-                self.routing.forget_routes();
-            }
-            return;
-        }
-        self.may_have_end_point = true;
-        let attached = datapath.attach_firewall_end_point(last_stage);
-        let attached =
-            attached.context("this kernel has neither netfilter BPF links nor nftables' `socket`");
-        record_error(&mut self.end_point_error, attached);
-        if last_stage != FilterStage::Input
-            || self.end_point_error.is_some()
-            || !self.may_add_routes(maps)
+        let inputs = applied.last_compile_inputs();
+        let may_be_asking = inputs.is_none_or(|(_, facts)| facts.firewall_scope.is_some());
+        let is_needed = self.reviewed.effects.may_stop || may_be_asking && is_any_asking(maps);
+        plan.firewall_end_point = Planned::Exactly(is_needed.then_some(last_stage));
+        if is_needed
+            && last_stage == FilterStage::Input
+            && (has_own_programs || self.predecessor == Predecessor::Asking)
         {
-            return;
+            let frontends = maps.frontends.iter().filter(|(frontend, value)| {
+                (value.asks_firewall() || !self.spared.contains(frontend))
+                    && self.is_virtual(frontend, maps)
+            });
+            let vips = frontends.map(|(frontend, _)| frontend.addr.to_ip());
+            plan.question_routes = Planned::Exactly(QuestionRoutes {
+                vips: vips.collect(),
+                needs_hidden_routes: self.needs_hidden_routes,
+            });
         }
-        let frontends = maps.frontends.iter().filter(|(frontend, value)| {
-            (value.asks_firewall() || !self.spared.contains(frontend))
-                && self.is_virtual(frontend, maps)
-        });
-        self.routing.sync(QuestionRoutes {
-            vips: frontends
-                .map(|(frontend, _)| frontend.addr.to_ip())
-                .collect(),
-            needs_hidden_routes: self.needs_hidden_routes,
-        });
+        plan
+    }
+
+    /// Records what the host lacks of the last plan.
+    pub(super) fn record_outcome(&mut self, writer: &HostWriter) {
+        let of_end_point = writer.find_failure(HostPart::FirewallEndPoint);
+        let of_routes = (writer.find_failure(HostPart::QuestionRoutes))
+            .filter(|failure| failure.kind == FailureKind::Unsupported);
+        [self.end_point_error, self.routes_obstacle] =
+            [of_end_point, of_routes].map(|failure| Some(failure?.message.clone()));
+    }
+
+    /// Returns the frontends that may ask, now that the last plan is applied.
+    pub(super) fn describe_scope(&self, has_own_programs: bool) -> Option<FirewallScope> {
+        // A question without a route counts as refused. So the first programs of a host serve nobody until the routes
+        // follow them, where they would otherwise serve banned clients.
+        let may_ask_for_virtual_ips =
+            has_own_programs || self.predecessor != Predecessor::NotAsking;
+        (self.reviewed.effects.may_stop && self.end_point_error.is_none()).then(|| FirewallScope {
+            spared_frontends: Arc::clone(&self.spared),
+            includes_virtual_ips: self.last_stage != Some(FilterStage::Input)
+                || self.routes_obstacle.is_none() && may_ask_for_virtual_ips,
+        })
     }
 
     /// Returns the command that shows where the questions for `frontend` go, if they miss INPUT.
@@ -217,8 +237,8 @@ impl FirewallQuestions {
             return Some("the agent of the API server's address asks no firewall".to_owned());
         }
         let of_routes = self
-            .routing
-            .find_obstacle()
+            .routes_obstacle
+            .clone()
             .filter(|_| self.is_virtual(frontend, maps));
         let of_rules = self.reviewed.spared.get(frontend).copied().flatten();
         (self.end_point_error.clone().or(of_routes)).or_else(|| of_rules.map(str::to_owned))
@@ -230,30 +250,18 @@ impl FirewallQuestions {
         self.reviewed = reviewed;
     }
 
-    fn describe_scope(&self, maps: &MapImage) -> Option<FirewallScope> {
-        // A question without a route counts as refused. So the first programs serve nobody until the routes follow
-        // them, where they would otherwise serve banned clients.
-        let may_ask_for_virtual_ips = !self.has_inherited_frontends || self.may_add_routes(maps);
-        (self.reviewed.effects.may_stop && self.end_point_error.is_none()).then(|| FirewallScope {
-            spared_frontends: Arc::clone(&self.spared),
-            includes_virtual_ips: self.last_stage != Some(FilterStage::Input)
-                || self.routing.find_obstacle().is_none() && may_ask_for_virtual_ips,
-        })
-    }
-
-    fn may_add_routes(&self, maps: &MapImage) -> bool {
-        self.phase != Phase::BeforeAttach || self.has_inherited_frontends && is_any_asking(maps)
-    }
-
     fn is_virtual(&self, frontend: &Frontend, maps: &MapImage) -> bool {
         let roles = maps.addresses.get(&frontend.addr);
         roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
             && !self.host_addresses.contains(&frontend.addr.to_ip())
     }
 
-    fn collect_inputs(&self, last_stage: FilterStage, maps: &MapImage) -> RuleReview {
-        // Without a dropping rule, the frontends would only cost time. The first one is followed by another review.
-        let needs_frontends = self.reviewed.effects.may_stop || self.phase != Phase::Running;
+    fn collect_inputs(
+        &self,
+        last_stage: FilterStage,
+        maps: &MapImage,
+        needs_frontends: bool,
+    ) -> RuleReview {
         let frontends = maps.frontends.keys().take_while(|_| needs_frontends);
         RuleReview {
             last_stage,
@@ -269,14 +277,5 @@ fn is_any_asking(maps: &MapImage) -> bool {
     maps.frontends.values().any(|value| value.asks_firewall())
 }
 
-/// Stores the error of a step that each tick repeats, and logs it if it is new.
-fn record_error(last_error: &mut Option<String>, result: anyhow::Result<()>) {
-    let error = result.err().map(|error| format!("{error:#}"));
-    if let Some(error) = error
-        .as_ref()
-        .filter(|error| last_error.as_ref() != Some(error))
-    {
-        tracing::warn!("asking the host's firewall: {error}");
-    }
-    *last_error = error;
-}
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,6 @@
 //! The host's network interfaces, with the roles that the plan gives them.
 
-mod attach;
+mod hooks;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,20 +9,19 @@ use std::{
 
 use ipnet::IpNet;
 use lb_common::Family;
-use lb_datapath::PromiscuousCards;
+use lb_datapath::PlannedInterfaces;
 use lb_findings::{Finding, FindingId};
 use lb_group::election::InterfaceSubnets;
 use lb_linux::{
     announce::InterfaceAnnounceSupport,
-    net::{Link, NetworkSnapshot},
+    net::{Link, NetworkSnapshot, XdpFeatures},
 };
 use lb_model::{InterfaceAttachment, NodeFacts, Snat};
 
-pub(crate) use self::attach::AttachFailure;
 use super::{
     attach_mode::HookChoice,
     discovery::{InterfaceDiscoveryInputs, InterfaceRole},
-    plan::{HostPlan, PlanOptions, PreviousRoles, plan_host},
+    interface_plan::{InterfacePlan, PlanOptions, PreviousRoles, plan_interfaces},
 };
 use crate::options::Options;
 
@@ -34,11 +33,16 @@ pub(crate) struct HostInterfaces {
     pub(crate) by_index: BTreeMap<u32, Link>,
     /// The interfaces that the BPF programs are attached to, by interface name.
     pub(crate) bpf_attachments: BTreeMap<String, InterfaceAttachment>,
-    plan: HostPlan,
+    plan: InterfacePlan,
     /// The roles of the last plan, or at first those of the interfaces that the previous agent has left.
     previous_roles: PreviousRoles,
     /// The mode in which each planned interface is attached, by index.
     hook_choices: BTreeMap<u32, HookChoice>,
+    /// The hooks that follow from those choices.
+    hooks: PlannedInterfaces,
+    /// The interfaces with the programs of the previous agent, each with whether it keeps native XDP. `None` once this
+    /// agent has attached its own.
+    inherited: Option<BTreeMap<u32, bool>>,
     /// The interfaces with native XDP to which XDP can redirect frames.
     xdp_redirect_targets: BTreeSet<u32>,
     has_calico: bool,
@@ -52,9 +56,6 @@ pub(crate) struct HostInterfaces {
     fallback_snat_addresses: BTreeMap<(u32, Family), IpAddr>,
     /// The attached interfaces whose packets do not reach the TC programs, each with the reason.
     pub(crate) hook_faults: BTreeMap<u32, Finding>,
-    /// The interfaces that have been reported as stripping VLAN tags under `--attach native`.
-    ifindexes_warned_about_vlan_stripping: BTreeSet<u32>,
-    promiscuous_cards: PromiscuousCards,
 }
 
 /// The reason why this node's interfaces cannot bring clients to a VIP.
@@ -75,7 +76,7 @@ pub(crate) enum LinkFault {
 }
 
 impl HostInterfaces {
-    pub(crate) const fn plan(&self) -> &HostPlan {
+    pub(crate) const fn plan(&self) -> &InterfacePlan {
         &self.plan
     }
 
@@ -103,6 +104,12 @@ impl HostInterfaces {
         let mut interfaces = self.attached_interfaces();
         interfaces.extend(self.non_announcing_client_attachments.keys());
         interfaces
+    }
+
+    /// Returns the interfaces that have the programs, or are about to get them.
+    pub(crate) fn list_wanted_interfaces(&self) -> impl Iterator<Item = u32> {
+        let side_interfaces = self.plan.side_interfaces.iter().copied();
+        side_interfaces.chain(self.interfaces_selected_for_attachment())
     }
 
     /// Returns whether the interface is selected for attachment in order to receive client traffic,
@@ -257,19 +264,27 @@ impl HostInterfaces {
         subnets.filter_map(move |(index, subnet)| subnet.contains(&ip).then_some(*index))
     }
 
-    /// Keeps the interfaces that were `attached` before the agent restarted, for their open connections.
-    pub(crate) fn adopt_interfaces_of_previous_agent(
-        &mut self,
-        attached: &BTreeSet<u32>,
-        snapshot: &NetworkSnapshot,
-    ) {
-        let links = attached
-            .iter()
-            .filter_map(|index| snapshot.links.get(index));
-        let adopted = links.filter(|link| snapshot.leads_off_host(link, true));
-        self.previous_roles = adopted
-            .map(|link| (link.index, InterfaceRole::BackendsOnly))
-            .collect();
+    /// Finds the interfaces with native XDP that can send redirected frames. Returns whether they have
+    /// changed, which the kernel does not report as a change of the link.
+    pub(crate) fn refresh_xdp_redirect_targets(&mut self) -> bool {
+        let attachments = self.bpf_attachments.values();
+        let native = attachments.filter(|attachment| attachment.is_native_xdp);
+        let mut targets = BTreeSet::from_iter(native.map(|attachment| attachment.ifindex));
+        // XDP sends a frame back out of its own interface without a redirect.
+        let has_other_interface = targets.len() > 1;
+        targets.retain(|index| {
+            let can_send = |link: &Link| match XdpFeatures::query(link.index) {
+                Ok(features) => {
+                    lb_datapath::can_send_redirected_frames(&link.card, features, link.mtu)
+                }
+                Err(error) => {
+                    tracing::debug!("{}: its XDP features are unknown: {error}", link.name);
+                    false
+                }
+            };
+            has_other_interface && self.by_index.get(index).is_some_and(can_send)
+        });
+        std::mem::replace(&mut self.xdp_redirect_targets, targets) != self.xdp_redirect_targets
     }
 
     /// Plans the use of the interfaces anew, and updates their fallback SNAT addresses.
@@ -280,12 +295,23 @@ impl HostInterfaces {
         inputs: InterfaceDiscoveryInputs<'_>,
     ) {
         let backend_routes = inputs.backend_routes;
-        let plan = plan_host(options, snapshot, inputs, &self.previous_roles);
+        let plan = plan_interfaces(options, snapshot, inputs, &self.previous_roles);
         for (index, planned) in &plan.interfaces {
             if let Some(link) = snapshot.links.get(index)
                 && self.find_role(*index) != Some(planned.role)
             {
                 tracing::info!("using interface {}: {}", link.name, planned.reason);
+            }
+        }
+        for (name, attachment) in &self.bpf_attachments {
+            match snapshot.links.get(&attachment.ifindex) {
+                link if link.is_none_or(|link| link.name != *name) => {
+                    tracing::warn!("interface {name} is gone");
+                }
+                _ if plan.interfaces.contains_key(&attachment.ifindex) => {}
+                _ => tracing::info!(
+                    "leaving {name}: it is neither discovered nor named by --interface"
+                ),
             }
         }
         self.previous_roles = plan.list_roles();

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use lb_datapath::PromiscuousCards;
+use lb_datapath::{PromiscuousCards, needs_promiscuous_mode};
 use lb_linux::net::Link;
 use naru_lab::{Lab, NetNs, Topology, UPLINK};
 use naru_tests::xdp::{DriverAttachment, read_dispatched_program_id};
@@ -60,7 +60,9 @@ fn only_a_card_whose_firmware_handles_arp_is_promiscuous_and_only_while_it_annou
         ("brcmfmac", false, 0),
     ] {
         link.card.driver = driver.to_owned();
-        let sync = || cards.sync(is_announcing.then_some(&link).into_iter());
+        let is_wanted = is_announcing && needs_promiscuous_mode(&link.card);
+        let wanted = is_wanted.then(|| (link.index, UPLINK.to_owned()));
+        let sync = || cards.sync(&wanted.into_iter().collect());
         node.run_inside(sync).unwrap().unwrap();
         assert_eq!(read_link()["promiscuity"], requests, "{driver}");
     }

@@ -44,7 +44,7 @@ pub(crate) type PreviousRoles = BTreeMap<u32, InterfaceRole>;
 
 /// The agent's use of the host's interfaces and addresses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HostPlan {
+pub(crate) struct InterfacePlan {
     /// The interfaces that get the programs and an entry in `DEVICES`, by index.
     pub(crate) interfaces: BTreeMap<u32, PlannedInterface>,
     /// The indices of the interfaces that get the TC programs only because clients may be behind them,
@@ -74,7 +74,7 @@ pub(crate) struct PlannedInterface {
     pub(crate) is_side_network: bool,
 }
 
-impl HostPlan {
+impl InterfacePlan {
     pub(crate) fn list_roles(&self) -> PreviousRoles {
         let interfaces = self.interfaces.iter();
         interfaces
@@ -84,12 +84,12 @@ impl HostPlan {
 }
 
 /// Makes the plan for the host in `snapshot`.
-pub(crate) fn plan_host(
+pub(crate) fn plan_interfaces(
     options: PlanOptions<'_>,
     snapshot: &NetworkSnapshot,
     mut inputs: InterfaceDiscoveryInputs<'_>,
     previous: &PreviousRoles,
-) -> HostPlan {
+) -> InterfacePlan {
     let selectors = options.selectors;
     let gossip_address = options.gossip.and_then(|gossip| {
         let uplinks = discovery::list_uplinks(
@@ -169,7 +169,7 @@ pub(crate) fn plan_host(
     let guest_subnets = with_backends.flat_map(|index| snapshot.subnets(index));
     let named = selectors.iter().filter_map(InterfaceSelector::exact_name);
     let missing = named.filter(|name| snapshot.link_named(name).is_err());
-    HostPlan {
+    InterfacePlan {
         interfaces: interfaces.collect(),
         guest_subnets: guest_subnets.collect(),
         side_interfaces,

@@ -136,7 +136,7 @@ impl Agent {
         }
     }
 
-    fn plan(&self, host: &Host, previous: &HostPlan) -> HostPlan {
+    fn plan(&self, host: &Host, previous: &InterfacePlan) -> InterfacePlan {
         let mut backend_routes = BackendRoutes::default();
         backend_routes.frontend_ips = VIPS.map(|ip| ip.parse().unwrap()).into();
         for &index in &host.interfaces_to_backends {
@@ -185,7 +185,7 @@ impl Agent {
             attach_mode: self.attach_mode,
             gossip: Some(&gossip),
         };
-        plan_host(options, &host.snapshot, inputs, &previous.list_roles())
+        plan_interfaces(options, &host.snapshot, inputs, &previous.list_roles())
     }
 
     /// Returns the plan after the agent has followed each of `changes`, and the changed host.
@@ -193,8 +193,8 @@ impl Agent {
         &self,
         mut host: Host,
         changes: impl IntoIterator<Item = Change>,
-    ) -> (HostPlan, Host) {
-        let mut plan = self.plan(&host, &HostPlan::default());
+    ) -> (InterfacePlan, Host) {
+        let mut plan = self.plan(&host, &InterfacePlan::default());
         for change in changes {
             host.apply(change);
             plan = self.plan(&host, &plan);
@@ -241,7 +241,7 @@ fn generate_agent() -> impl Strategy<Value = Agent> {
 }
 
 /// Returns whether a plan serves the clients behind an interface by `nat` from the node's address.
-fn serves_as_side_network(plan: &HostPlan, index: u32) -> bool {
+fn serves_as_side_network(plan: &InterfacePlan, index: u32) -> bool {
     let planned = plan.interfaces.get(&index);
     plan.side_interfaces.contains(&index) || planned.is_some_and(|planned| planned.is_side_network)
 }
@@ -252,7 +252,7 @@ proptest! {
     #[test]
     fn a_running_agent_plans_as_a_new_one_does(agent in generate_agent(), changes in vec(generate_change(), 0..30)) {
         let (running, host) = agent.follow(build_usual_host(), changes);
-        let new = agent.plan(&host, &HostPlan::default());
+        let new = agent.plan(&host, &InterfacePlan::default());
         prop_assert_eq!(running.gossip_address, new.gossip_address);
         prop_assert_eq!(&running.missing_interfaces, &new.missing_interfaces);
         for (index, link) in host.snapshot.links.iter().filter(|(_, link)| link.carrier) {
@@ -261,7 +261,7 @@ proptest! {
                 (Some(kept), None) => {
                     prop_assert_eq!(kept.role, InterfaceRole::BackendsOnly);
                     prop_assert!(!host.snapshot.is_port(link));
-                    let is_on_lan = |plan: &HostPlan| host.snapshot.subnets(*index).any(|own| {
+                    let is_on_lan = |plan: &InterfacePlan| host.snapshot.subnets(*index).any(|own| {
                         plan.subnets.iter().any(|(other, subnet)| other != index && subnet.trunc() == own.trunc())
                     });
                     prop_assert!(!new.side_interfaces.contains(index) || kept.is_side_network || is_on_lan(&new));
