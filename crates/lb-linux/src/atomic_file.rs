@@ -4,7 +4,7 @@ use std::{
     fs::{DirBuilder, File},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
-    path::Path,
+    path::{self, Path},
 };
 
 /// Whether [`replace_file`] waits for the disk.
@@ -37,11 +37,23 @@ pub fn replace_file(
     file.as_file_mut().write_all(contents)?;
     if durability == Durability::Synced {
         file.as_file().sync_all()?;
+        if !path.exists() {
+            sync_ancestors(dir);
+        }
     }
     file.persist(path)?;
     match durability {
         Durability::Synced => File::open(dir)?.sync_all(),
         Durability::Unsynced => Ok(()),
+    }
+}
+
+/// Syncs the directories above `dir`, which may be as new as its first file. A crash loses a directory, with all its
+/// files, unless its entry in its parent is synced.
+fn sync_ancestors(dir: &Path) {
+    for ancestor in path::absolute(dir).unwrap_or_default().ancestors().skip(1) {
+        // An ancestor may be unreadable, or on a read-only file system. The file must be saved nevertheless.
+        _ = File::open(ancestor).and_then(|ancestor| ancestor.sync_all());
     }
 }
 
