@@ -1,15 +1,23 @@
-//! Runs BPF instructions (RFC 9669). Registers hold real addresses, and nothing is checked: the tier
+//! Runs BPF instructions (RFC 9669). Registers hold real addresses, and no access is checked: the tier
 //! `kernel` shows that the verifier accepts the programs.
+//!
+//! The instruction set is v3, without the legacy packet loads and without calls of kernel functions.
 
-use aya_obj::generated::{BPF_CMPXCHG, BPF_PSEUDO_CALL, bpf_func_id};
+use aya_obj::generated::{
+    BPF_CMPXCHG, BPF_PSEUDO_CALL, BPF_PSEUDO_FUNC, BPF_PSEUDO_MAP_FD, BPF_PSEUDO_MAP_VALUE,
+    bpf_func_id,
+};
 
 /// The opcode that loads 64 bits. It is followed by a second instruction with the upper half.
 pub(super) const LOAD_WIDE: u8 = 0x18;
 
 const STACK_WORDS: usize = 64;
+/// The flag of an atomic operation that returns the old value.
+const FETCH: u32 = 1;
+const EXCHANGE: u32 = 0xe1;
 
 #[repr(C)]
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Instruction {
     pub(super) opcode: u8,
     registers: u8,
@@ -33,13 +41,58 @@ impl Instruction {
     const fn size(self) -> usize {
         [4, 2, 1, 8][(self.opcode >> 3 & 3) as usize]
     }
+
+    /// Returns whether [`run_function`] implements the instruction. The opcode alone does not tell: v4 encodes signed
+    /// division and sign-extending moves in the offset of the unsigned instructions.
+    fn is_known(self) -> bool {
+        const MODE_MEMORY: u8 = 3;
+        let Self { opcode, offset, .. } = self;
+        let (source, immediate) = (self.source() as u32, self.immediate as u32);
+        match (opcode, opcode & 7) {
+            (LOAD_WIDE, _) => {
+                [0, BPF_PSEUDO_MAP_FD, BPF_PSEUDO_MAP_VALUE, BPF_PSEUDO_FUNC].contains(&source)
+            }
+            // The atomic operations are ADD, OR, AND, XOR, and the two exchanges.
+            (0xc3 | 0xdb, _) => {
+                matches!(immediate & !FETCH, 0x00 | 0x40 | 0x50 | 0xa0)
+                    || matches!(immediate, EXCHANGE | BPF_CMPXCHG)
+            }
+            // The conversions to little and big endian have their width in the immediate.
+            (0xd4 | 0xdc, _) => matches!(immediate, 16 | 32 | 64),
+            // A call goes to a helper or to a function of the program.
+            (0x85, _) => matches!(source, 0 | BPF_PSEUDO_CALL),
+            // JA and EXIT exist only in the class JMP.
+            (0x05 | 0x95, _) => true,
+            (_, 1..=3) => opcode >> 5 == MODE_MEMORY,
+            (_, 4 | 7) => opcode >> 4 <= 0xc && offset == 0,
+            (_, 5 | 6) => matches!(opcode >> 4, 0x1..=0x7 | 0xa..=0xd),
+            _ => false,
+        }
+    }
+}
+
+/// Checks that the interpreter implements each instruction of `code`, also those that no test reaches.
+///
+/// # Panics
+///
+/// Panics at the first unknown instruction.
+pub(super) fn assert_known_instructions(code: &[Instruction]) {
+    let mut index = 0;
+    while let Some(instruction) = code.get(index) {
+        assert!(
+            instruction.is_known(),
+            "the instruction {index} is not simulated: {instruction:02x?}"
+        );
+        index += 1 + usize::from(instruction.opcode == LOAD_WIDE);
+    }
 }
 
 /// Runs the function that begins at the instruction `next`, and returns its result.
 ///
 /// # Safety
 ///
-/// The verifier must accept `code`, and `arguments` must be those that the function expects.
+/// The verifier and [`assert_known_instructions`] must accept `code`, and `arguments` must be those that the function
+/// expects.
 pub(super) unsafe fn run_function(
     code: &[Instruction],
     mut next: usize,
@@ -73,7 +126,7 @@ pub(super) unsafe fn run_function(
                 2 => store(address_in(value), size, immediate),
                 3 if opcode >> 5 == 6 => run_atomic(instruction, address_in(value), &mut registers),
                 3 => store(address_in(value), size, registers[source]),
-                4 | 7 if opcode >> 4 == 0xd => {
+                4 if opcode >> 4 == 0xd => {
                     registers[destination] = swap_bytes(instruction, value);
                 }
                 4 => {
@@ -172,8 +225,6 @@ fn is_jump_taken(opcode: u8, left: u64, right: u64) -> bool {
 
 /// Carries out an atomic operation. No other thread runs meanwhile.
 unsafe fn run_atomic(instruction: Instruction, address: u64, registers: &mut [u64; 16]) {
-    const FETCH: u32 = 1;
-    const EXCHANGE: u32 = 0xe1;
     let (size, source) = (instruction.size(), instruction.source());
     // SAFETY: the caller guarantees the address.
     let old = unsafe { load(address, size) };
@@ -221,5 +272,54 @@ unsafe fn store(address: u64, size: usize, value: u64) {
             4 => (address as *mut u32).write_unaligned(value as u32),
             _ => (address as *mut u64).write_unaligned(value),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn encode(opcode: u8, source: u8, offset: i16, immediate: i32) -> Instruction {
+        Instruction {
+            opcode,
+            registers: source << 4,
+            offset,
+            immediate,
+        }
+    }
+
+    #[test]
+    fn an_unknown_instruction_is_told_from_its_nearest_known_one() {
+        #[rustfmt::skip]
+        let cases = [
+            ("signed division", encode(0x3f, 1, 1, 0), encode(0x3f, 1, 0, 0)),
+            ("signed division of 32 bits", encode(0x34, 0, 1, 3), encode(0x34, 0, 0, 3)),
+            ("signed modulo", encode(0x97, 0, 1, 3), encode(0x97, 0, 0, 3)),
+            ("signed modulo of 32 bits", encode(0x9c, 1, 1, 0), encode(0x9c, 1, 0, 0)),
+            ("sign-extending move", encode(0xbf, 1, 32, 0), encode(0xbf, 1, 0, 0)),
+            ("sign-extending move of 32 bits", encode(0xbc, 1, 8, 0), encode(0xbc, 1, 0, 0)),
+            ("sign-extending load of a byte", encode(0x91, 1, 4, 0), encode(0x71, 1, 4, 0)),
+            ("sign-extending load of a word", encode(0x81, 1, 4, 0), encode(0x61, 1, 4, 0)),
+            ("bswap", encode(0xd7, 0, 0, 16), encode(0xdc, 0, 0, 16)),
+            ("gotol", encode(0x06, 0, 0, 5), encode(0x05, 0, 5, 0)),
+            ("may_goto", encode(0xe5, 0, 5, 0), encode(0xd5, 0, 5, 0)),
+            ("load-acquire", encode(0xdb, 1, 0, 0x100), encode(0xdb, 1, 0, 0x01)),
+            ("atomic addition to a byte", encode(0xd3, 1, 0, 0), encode(0xc3, 1, 0, 0)),
+            ("call of a kernel function", encode(0x85, 2, 0, 7), encode(0x85, 1, 0, 7)),
+            ("address of a kernel variable", encode(0x18, 3, 0, 7), encode(0x18, 2, 0, 7)),
+            ("legacy packet load", encode(0x20, 0, 0, 12), encode(0x18, 0, 0, 12)),
+        ];
+        for (name, unknown, known) in cases {
+            assert!(!unknown.is_known(), "{name}");
+            assert!(known.is_known(), "the counterpart of {name}");
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "the instruction 3 is not simulated")]
+    fn a_program_is_refused_for_an_unknown_instruction_even_if_that_never_runs() {
+        let (lower_half, upper_half) = (encode(LOAD_WIDE, 0, 0, 1), encode(0, 0, 0, 2));
+        let (exit, signed_division) = (encode(0x95, 0, 0, 0), encode(0x3f, 1, 1, 0));
+        assert_known_instructions(&[lower_half, upper_half, exit, signed_division]);
     }
 }

@@ -21,7 +21,7 @@ use aya_obj::generated::{
 use nix::errno::Errno;
 
 use self::{
-    interpreter::{Instruction, LOAD_WIDE},
+    interpreter::{Instruction, LOAD_WIDE, assert_known_instructions},
     map::{Map, MapDefinition},
 };
 use super::{
@@ -234,6 +234,7 @@ impl Kernel {
                 slice::from_raw_parts(code, load.insn_cnt as usize).to_vec(),
             )
         };
+        assert_known_instructions(&code);
         for index in 0..code.len() {
             let (instruction, immediate) = (code[index], code[index].immediate);
             let value = match (instruction.opcode, instruction.source() as u32) {
