@@ -409,7 +409,12 @@ impl Host {
 
 /// Faults of the machine and its cables.
 impl Host {
-    /// Cuts the power. The disk keeps its files.
+    /// Writes all changes of the state directory to the disk, as an orderly shutdown does.
+    pub fn sync_disk(self) {
+        self.change("sync", |host| host.disk.sync_state_directory(&host.root));
+    }
+
+    /// Cuts the power. The state directory loses all changes that were not synced, also those of the test.
     pub fn power_off(self) {
         self.note("power off");
         with_kernel(|kernel| kernel.cut_power(self.0));

@@ -7,6 +7,7 @@ mod group;
 mod moves;
 mod outages;
 mod ownership;
+mod power_cuts;
 mod traffic;
 
 use std::process::ExitCode;
@@ -26,6 +27,13 @@ use list_tests;
 fn main() -> ExitCode {
     let decisions = decisions::list_tests();
     naru_simulation::run_tests(
-        &[moves::TESTS, outages::TESTS, ownership::TESTS, &decisions].concat(),
+        &[
+            moves::TESTS,
+            outages::TESTS,
+            ownership::TESTS,
+            power_cuts::TESTS,
+            &decisions,
+        ]
+        .concat(),
     )
 }

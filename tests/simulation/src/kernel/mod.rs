@@ -1,6 +1,7 @@
 //! The state of all simulated hosts, their common clock, and the queue of future events.
 
 pub(crate) mod bpf;
+pub(crate) mod disk;
 pub(crate) mod files;
 pub(crate) mod net;
 pub(crate) mod packet;

@@ -2,7 +2,10 @@
 
 use std::{
     ffi::{CStr, CString, c_char, c_int, c_uint, c_ulong, c_void},
+    fs,
+    ops::Range,
     os::unix::ffi::OsStrExt,
+    path::PathBuf,
     time::Duration,
 };
 
@@ -24,6 +27,8 @@ use crate::kernel::{
 };
 
 const DIRECTORIES_OF_A_HOST: [&str; 5] = ["/boot/", "/etc/", "/proc/", "/run/", "/sys/"];
+/// The range of the time that a disk needs for a sync, in microseconds.
+const SYNC_TIME: Range<u64> = 1_000..10_000;
 
 /// Returns the real path for a path that the running process uses.
 unsafe fn translate_path(path: *const c_char) -> CString {
@@ -52,6 +57,20 @@ fn is_disk_full(kernel: &Kernel) -> bool {
         .scheduler
         .current_host()
         .is_some_and(|host| kernel.hosts[host].is_disk_full)
+}
+
+/// Waits for the disk of the running process's host, and then makes the file or directory durable.
+fn sync_file(descriptor: c_int) {
+    let path = PathBuf::from(format!("/proc/self/fd/{descriptor}"));
+    let host = with_kernel(|kernel| {
+        let (host, target) = (kernel.scheduler.current_host(), fs::read_link(&path));
+        host.filter(|host| target.unwrap().starts_with(&kernel.hosts[*host].root))
+    });
+    // The directories above a host's root belong to no simulated disk.
+    let Some(host) = host else { return };
+    let time = with_kernel(|kernel| Duration::from_micros(kernel.rng.u64(SYNC_TIME)));
+    wait_for(WaitTarget::Nothing, Some(time));
+    with_kernel(|kernel| kernel.hosts[host].disk.sync(&path));
 }
 
 fn take_events(epoll: FileId, limit: usize) -> Vec<(u64, u32)> {
@@ -91,7 +110,12 @@ replace! {
     }
 
     fn fsync(_real; descriptor: c_int) -> c_int {
+        sync_file(descriptor);
         0
+    }
+
+    fn fdatasync(_real; descriptor: c_int) -> c_int {
+        fsync(descriptor)
     }
 
     fn close(_real; descriptor: c_int) -> c_int {

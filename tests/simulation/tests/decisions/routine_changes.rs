@@ -103,6 +103,7 @@ fn the_last_valid_file_is_served_after_a_reboot_with_a_typo() {
     let node = start_single_host(&group, &service, &[]);
     write_services(node, &service.replace("backends", "backens"));
     sleep_ms(1000);
+    node.sync_disk();
     node.power_off();
     start_with_options(node, &[]);
     wait_until_served_by(&group, WEB, &group.servers[..1]);

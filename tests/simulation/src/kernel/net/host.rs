@@ -11,7 +11,7 @@ use ipnet::Ipv4Net;
 use rtnetlink::packet_route::address::AddressAttribute;
 
 use super::{Mac, neighbours::Neighbour, tcp::Connection};
-use crate::kernel::{FileId, HostId, Kernel, ProcessId, SwitchId, TimerId};
+use crate::kernel::{FileId, HostId, Kernel, ProcessId, SwitchId, TimerId, disk::Disk};
 
 pub(crate) const LOOPBACK: u32 = 1;
 /// The index of a host's first card.
@@ -22,6 +22,7 @@ pub(crate) struct HostState {
     pub(crate) name: String,
     /// The directory with the host's `/proc` and `/sys`, and with the files of its agent.
     pub(crate) root: PathBuf,
+    pub(crate) disk: Disk,
     pub(crate) cards: BTreeMap<u32, Card>,
     pub(crate) addresses: Vec<Address>,
     pub(crate) gateway: Option<Ipv4Addr>,
@@ -163,6 +164,7 @@ impl Kernel {
         host.addresses.retain(|address| address.expiry.is_none());
         host.neighbours.clear();
         host.connections.clear();
+        host.disk.discard_unsynced_changes(&host.root);
         for card in host.cards.values_mut() {
             card.tcx_links = Default::default();
         }
