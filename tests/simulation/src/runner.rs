@@ -24,6 +24,11 @@ use crate::{kernel, log};
 const SEEDS_VARIABLE: &str = "NARU_SEEDS";
 /// The factor by which `cargo xtask test --all` multiplies the seeds of a test that has several.
 const SEED_FACTOR_OF_FULL_RUN: u64 = 200;
+/// The number of seeds that `cargo xtask test --all` runs of a test that has only one. The script of such a test
+/// is fixed, so further seeds vary only the order of threads and the delays.
+const MIN_SEEDS_OF_FULL_RUN: u64 = 10;
+/// The log filter under which two runs of a seed are compared. It includes each frame with its time.
+const DETAILED_LOG_FILTER: &str = "info,notify=warn,frames=trace";
 /// The first argument of a process that runs one seed.
 const RUN_FLAG: &str = "--run-seed";
 /// The number of seeds that one trial runs, so that the trials of a long test share the CPUs.
@@ -65,13 +70,34 @@ pub fn run_tests(tests: &[Test]) -> ExitCode {
                 Trial::test(name, move || run_seeds(test, seeds))
             })
     });
-    libtest_mimic::run(&Arguments::from_args(), trials.collect()).exit_code()
+    let mut trials = Vec::from_iter(trials);
+    let repeated = select_repeated_tests(tests);
+    trials.push(Trial::test("a_seed_repeats", move || {
+        repeated.into_iter().try_for_each(check_seed_repeats)
+    }));
+    libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
+}
+
+fn is_full_run() -> bool {
+    env::var_os("NARU_TEST_ALL").is_some()
+}
+
+/// Returns all tests in a full run, and otherwise the one with the most seeds.
+fn select_repeated_tests(tests: &[Test]) -> Vec<Test> {
+    match is_full_run() {
+        true => tests.to_vec(),
+        false => Vec::from_iter(tests.iter().copied().max_by_key(|test| test.seed_count)),
+    }
 }
 
 fn select_seeds(test: Test) -> RangeInclusive<u64> {
     let Ok(text) = env::var(SEEDS_VARIABLE) else {
-        let runs_all = test.seed_count > 1 && env::var_os("NARU_TEST_ALL").is_some();
-        return 0..=test.seed_count * if runs_all { SEED_FACTOR_OF_FULL_RUN } else { 1 } - 1;
+        let seed_count = match (is_full_run(), test.seed_count) {
+            (false, count) => count,
+            (true, 1) => MIN_SEEDS_OF_FULL_RUN,
+            (true, count) => count * SEED_FACTOR_OF_FULL_RUN,
+        };
+        return 0..=seed_count - 1;
     };
     let (first, last) = text.split_once('-').unwrap_or((&text, &text));
     let parse = |number: &str| {
@@ -102,15 +128,16 @@ fn with_cpu<T>(run: impl FnOnce(usize) -> T) -> T {
     result
 }
 
-/// Runs one seed in a child. Returns its log, and the message of its failure.
-fn run_child(test: Test, seed: u64) -> (String, Option<String>) {
+/// Runs one seed in a child, with `log_filter` in place of `RUST_LOG`. Returns its log, and the message of its failure.
+fn run_child(test: Test, seed: u64, log_filter: Option<&str>) -> (String, Option<String>) {
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();
     let output = with_cpu(|cpu| {
         let mut child = Command::new(env::current_exe().unwrap());
         child
             .args([RUN_FLAG, test.name, &seed.to_string()])
             .arg(directory.path())
-            .arg(cpu.to_string());
+            .arg(cpu.to_string())
+            .envs(log_filter.map(|filter| ("RUST_LOG", filter)));
         // The agents must not reach the service manager of the machine.
         child.env_remove("NOTIFY_SOCKET").output().unwrap()
     });
@@ -129,7 +156,7 @@ fn run_seeds(test: Test, seeds: RangeInclusive<u64>) -> Result<(), Failed> {
     let is_replay = seeds.start() == seeds.end() && env::var_os(SEEDS_VARIABLE).is_some();
     let mut failures = Vec::new();
     for seed in seeds {
-        let (log, failure) = run_child(test, seed);
+        let (log, failure) = run_child(test, seed, None);
         if is_replay {
             println!("\n{log}");
         }
@@ -146,6 +173,21 @@ fn run_seeds(test: Test, seeds: RangeInclusive<u64>) -> Result<(), Failed> {
         true => Ok(()),
         false => Err(failures.join("\n").into()),
     }
+}
+
+/// Runs the first selected seed of `test` twice, and compares the logs.
+fn check_seed_repeats(test: Test) -> Result<(), Failed> {
+    let seed = *select_seeds(test).start();
+    let [(first, failure), (second, _)] =
+        [(); 2].map(|()| run_child(test, seed, Some(DETAILED_LOG_FILTER)));
+    let mut line_pairs = first.lines().zip(second.lines());
+    let problem = match line_pairs.find(|(one, other)| one != other) {
+        Some((one, other)) => format!("the logs differ:\n{one}\n{other}"),
+        None if first != second => "one log ends earlier than the other".to_owned(),
+        None if first.is_empty() => format!("there is no log: {}", failure.unwrap_or_default()),
+        None => return Ok(()),
+    };
+    Err(format!("{}, {SEEDS_VARIABLE}={seed}: {problem}", test.name).into())
 }
 
 /// Prints the log, and ends the process with all its threads.
