@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use lb_findings::Severity;
+use lb_findings::{FindingId, Severity};
 use naru_simulation::{Host, Switch, wait_until};
 
 pub(crate) const FLOATING_IP: Ipv4Addr = Switch::LAN.address(1);
@@ -225,7 +225,7 @@ pub(crate) fn list_complaints(node: Host, ip: Ipv4Addr) -> Vec<String> {
     let findings = findings.filter(|finding| finding.severity != Severity::Hint);
     let concerns_ip = |text: &String| {
         let mut words = text.split(|c: char| c != '.' && !c.is_ascii_digit());
-        text.contains("owner-unheard") || words.any(|word| word == ip.to_string())
+        text.contains(FindingId::OwnerUnheard.name()) || words.any(|word| word == ip.to_string())
     };
     findings
         .map(|finding| format!("{finding:?}"))

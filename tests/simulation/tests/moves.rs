@@ -2,9 +2,7 @@
 
 use std::{net::SocketAddrV4, time::Duration};
 
-use naru_simulation::{
-    Record, StopReason, Switch, note, now, random, read_log, sleep_ms, wait_until,
-};
+use naru_simulation::{Record, StopReason, Switch, note, now, random, sleep_ms, wait_until};
 
 use crate::{
     group::{
@@ -108,7 +106,13 @@ fn clients_get_what_the_manual_promises() {
         Event::SwitchOutage => Switch::LAN.set_down(true),
         Event::PoweredOff => owner.power_off(),
     }
-    traffic.run_for_ms(duration_ms);
+    let mut run_traffic_for_ms = |milliseconds| match event {
+        Event::GossipBlocked => traffic.run_and_check_for_ms(milliseconds, || {
+            assert_eq!(group.list_owners(VIP), [owner], "the address moves");
+        }),
+        _ => traffic.run_for_ms(milliseconds),
+    };
+    run_traffic_for_ms(duration_ms);
     let end = now();
     Switch::LAN.set_down(false);
     for &node in &group.nodes {
@@ -117,16 +121,8 @@ fn clients_get_what_the_manual_promises() {
             group.start_agent(node);
         }
     }
-    traffic.run_for_ms(4000);
+    run_traffic_for_ms(4000);
 
-    if event == Event::GossipBlocked {
-        let log = read_log();
-        let since_event = log.split_once("block port").unwrap().1;
-        assert!(
-            !since_event.contains(&format!("lost {VIP}")),
-            "the address moves"
-        );
-    }
     let is_owner_lost = matches!(
         event,
         Event::CablePulled | Event::OwnerCutOff | Event::PoweredOff

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
-use naru_simulation::{Client, Host, Record, now, sleep};
+use naru_simulation::{Client, Host, Record, now, sleep, sleep_ms};
 
 use crate::group::{DNS, WEB};
 
@@ -40,6 +40,17 @@ impl Traffic {
         while now() < end {
             self.open_connection();
             sleep(CONNECTION_INTERVAL.min(end - now()));
+        }
+    }
+
+    /// Opens connections as [`Self::run_for_ms`] does, and calls `check` every millisecond.
+    pub(crate) fn run_and_check_for_ms(&mut self, milliseconds: u64, check: impl Fn()) {
+        for elapsed_ms in 0..u128::from(milliseconds) {
+            if elapsed_ms.is_multiple_of(CONNECTION_INTERVAL.as_millis()) {
+                self.open_connection();
+            }
+            sleep_ms(1);
+            check();
         }
     }
 
