@@ -12,7 +12,7 @@ use naru_lab::scenario::{
 
 use crate::{
     finding::{Finding, Kind},
-    observations::{ClientLog, Observations, Status, format_time, is_served},
+    observations::{ClientLog, Observations, Status, format_time, is_served, was_owner_during},
     promises::{
         Cause, LONGEST_PAUSE, NewConnections, OpenConnections, STATUS_DELAY, falls_back_to_nat,
         find_cause, find_promise, find_refusal_limit, find_takeover_time, find_unsupported,
@@ -31,6 +31,8 @@ const STATUS_MEMORY: Duration = Duration::from_secs(8);
 /// The time after an event in which requests may still fail: the address moves back, neighbours are
 /// resolved again, and health checks pass `rise` times.
 const RECOVERY_TIME: Duration = Duration::from_secs(7);
+/// The time for which clients may still send to a node that has released the address, until they hear the next owner.
+const ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(500);
 /// The number of requests among which every backend must be, if there is no affinity.
 const REQUESTS_TO_REACH_ALL: usize = 60;
 
@@ -346,14 +348,9 @@ impl Observations {
         if scenario.client_node(log.client).is_some() {
             return None;
         }
-        // On a busy machine, three fast heartbeats can be late, and another node then takes the address for a moment.
-        let possible_owner_count = match scenario.has(FastHeartbeat) {
-            true => scenario.node_count(),
-            false => 1,
-        };
         self.requests_before_event(log).find_map(|request| {
             let (local, greeting) = request.result.as_ref().ok()?;
-            let owners = 0..possible_owner_count;
+            let owners = self.list_owners_for(request).into_iter();
             let expected = Vec::from_iter(
                 owners.map(|owner| expect_source(scenario, owner, local.ip(), &greeting.backend)),
             );
@@ -362,6 +359,18 @@ impl Observations {
                 Finding::new(Kind::SettingIgnored, text).of_client(log.client, request.protocol)
             })
         })
+    }
+
+    /// Returns the nodes that may have forwarded a request before the event. The first node must keep the address,
+    /// except that on a busy machine three fast heartbeats can be late. Another node then takes it for a moment.
+    fn list_owners_for(&self, request: &Request) -> Vec<u8> {
+        if !self.scenario.has(FastHeartbeat) {
+            return vec![0];
+        }
+        let period = request.started_at - ANNOUNCEMENT_DELAY..request.ended_at;
+        (0..self.scenario.node_count())
+            .filter(|node| was_owner_during(&self.statuses, *node, &period))
+            .collect()
     }
 
     fn judge_affinity(&self, log: &ClientLog) -> Option<Finding> {

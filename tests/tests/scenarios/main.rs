@@ -64,6 +64,10 @@ fn main() -> ExitCode {
             "a_widened_port_explains_one_early_health_check",
             own_packets::check_allowance_for_an_edit,
         ),
+        timed_trial(
+            "a_node_counts_as_the_owner_only_while_it_has_the_address",
+            observations::check_periods_of_ownership,
+        ),
     ];
     for item in selection.split(',').map(str::trim) {
         match select_trials(item) {

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
 use lb_findings::{FindingId, ReportedFinding, Severity};
+use libtest_mimic::Failed;
 use naru_lab::{
     Agent, Process,
     scenario::{
@@ -42,7 +43,7 @@ pub struct ClientLog {
 }
 
 /// One run of `naru status --check`.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Status {
     pub node: u8,
     pub asked_at: Duration,
@@ -59,6 +60,8 @@ pub struct Status {
     /// All warnings that the scenario's settings do not explain, also those that `warnings` leaves out.
     pub unexpected_warnings: Vec<String>,
     pub is_owner: bool,
+    /// The number of times that the agent has gained the address, or `None` if no agent has replied.
+    gain_count: Option<u64>,
 }
 
 pub fn is_served(request: &Request) -> bool {
@@ -73,6 +76,56 @@ pub fn format_time(time: Duration) -> String {
         seconds / 60 % 60,
         seconds % 60
     )
+}
+
+/// Returns whether `node` has had the address between its last status before `period` and its first one after it.
+/// The count of gains reveals an ownership that has begun and ended between two statuses.
+pub fn was_owner_during(statuses: &[Status], node: u8, period: &Range<Duration>) -> bool {
+    let replies = statuses
+        .iter()
+        .filter(|status| status.node == node && status.gain_count.is_some());
+    let replies = Vec::from_iter(replies);
+    let earlier_count = replies.partition_point(|status| status.answered_at <= period.start);
+    let first_later = replies.partition_point(|status| status.asked_at < period.end);
+    let around = &replies[earlier_count.saturating_sub(1)..replies.len().min(first_later + 1)];
+    around
+        .iter()
+        .any(|status| status.is_owner || status.gain_count != around[0].gain_count)
+}
+
+/// Judges the statuses of a standby node that has the address once between two of them, and later for longer.
+pub fn check_periods_of_ownership() -> Result<(), Failed> {
+    let (standby, owner) = (false, true);
+    let replies = [
+        (standby, Some(0)),
+        (standby, None),
+        (standby, Some(0)),
+        (standby, Some(1)),
+        (standby, Some(1)),
+        (owner, Some(2)),
+        (standby, Some(2)),
+        (standby, Some(2)),
+    ];
+    let statuses = (0..)
+        .zip(replies)
+        .map(|(second, (is_owner, gain_count))| Status {
+            node: 1,
+            asked_at: Duration::from_secs(second),
+            answered_at: Duration::from_secs(second),
+            is_owner,
+            gain_count,
+            ..Status::default()
+        });
+    let statuses = Vec::from_iter(statuses);
+    let list_seconds_as_owner = |node| {
+        Vec::from_iter((0..8).filter(|second| {
+            let start = Duration::from_millis(second * 1000 + 400);
+            was_owner_during(&statuses, node, &(start..start + Duration::from_millis(10)))
+        }))
+    };
+    assert_eq!(list_seconds_as_owner(1), [2, 4, 5]);
+    assert!(list_seconds_as_owner(0).is_empty());
+    Ok(())
 }
 
 // === impl ClientLog ===
@@ -181,6 +234,9 @@ impl Status {
             is_owner: scenario.serves_node_address() && status.is_object()
                 || list("announced")
                     .any(|address| address["vip"] == *vip && address["state"] == "answering"),
+            gain_count: status
+                .is_object()
+                .then(|| status["moves"][&vip]["gains"].as_u64().unwrap_or(0)),
             findings,
         }
     }
