@@ -2,6 +2,7 @@
 
 use std::{
     net::{SocketAddr, UdpSocket},
+    path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
@@ -74,6 +75,22 @@ fn an_upgrade_loses_no_packet() {
     });
     lab.netns("client").run_ip_batch("neigh flush all").unwrap();
     testbed.wait_for_targets(&agent, &services);
+}
+
+#[test]
+fn an_upgrade_removes_generic_xdp_and_loses_no_packet() {
+    let services = [pool_service("udp").with_protocol(Protocol::Udp)];
+    let testbed = UpgradeTestbed::new(&services);
+    let options = |binary: &Path| testbed.agent_options(binary).args(["--attach", "generic"]);
+    let lab = &testbed.lab;
+    let has_xdp = || (lab.netns(NODE).run_shell("ip link").unwrap()).contains("xdp");
+    let mut agent = lab.start_agent(NODE, options(&release_binary())).unwrap();
+    let vip = testbed.wait_for_targets(&agent, &services)[0].address;
+    assert!(has_xdp());
+    assert_no_datagram_is_lost(lab, vip, || {
+        agent.restart_with(options(&naru_binary())).unwrap();
+    });
+    assert!(!has_xdp());
 }
 
 #[test]

@@ -143,7 +143,7 @@ fn a_node_that_cannot_repair_its_hook_gives_its_address_up_and_says_why() {
 }
 
 #[test]
-fn a_veth_of_a_pod_gets_its_deleted_filters_back() {
+fn a_veth_of_a_pod_and_the_node_veth_get_their_deleted_filters_back() {
     let (lab, manifests) = crate::support::scene::build_lab(topology_with_pods(1));
     let cgroup = lab.create_cgroup(crate::support::scene::NODE).unwrap();
     let args = [
@@ -153,14 +153,15 @@ fn a_veth_of_a_pod_gets_its_deleted_filters_back() {
         cgroup.path().to_str().unwrap(),
     ];
     let scene = Scene::start_agent(lab, manifests, &args);
-    let has_filter = || {
-        let filters = scene.node().run_shell("tc filter show dev veth0 ingress");
+    let (node, veths) = (scene.node(), ["veth0", "naru-peer"]);
+    let has_filter = |veth| {
+        let filters = node.run_shell(&format!("tc filter show dev {veth} ingress"));
         filters.unwrap().contains("naru")
     };
-    assert!(has_filter());
-    scene
-        .node()
-        .run_shell("tc qdisc del dev veth0 clsact")
-        .unwrap();
-    wait_until("the filter is back", has_filter);
+    for veth in veths {
+        assert!(has_filter(veth));
+        node.run_shell(&format!("tc qdisc del dev {veth} clsact"))
+            .unwrap();
+    }
+    wait_until("the filters are back", || veths.into_iter().all(has_filter));
 }
