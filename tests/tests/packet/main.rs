@@ -67,6 +67,7 @@ mod retries;
 mod side_interfaces;
 mod slow_answers;
 mod snat_ports;
+mod split_runs;
 mod stateless_flows;
 mod syn_flood;
 mod table_changes;
@@ -257,11 +258,13 @@ fn main() -> ExitCode {
         (true, false) => &Variant::ALL[..2],
         (true, true) => &Variant::ALL[..1],
     }));
+    let has_results_of_skipped_tests = split_runs::load_results();
     let code = trials::run_trials(&arguments, all_trials);
     pool::unload_all();
+    split_runs::save_results();
     let ran_all_tests = !helper_tests_only
         && arguments.filter.is_none()
-        && arguments.skip.is_empty()
+        && (arguments.skip.is_empty() || has_results_of_skipped_tests)
         && !arguments.list;
     if ran_all_tests && !check_verdict_coverage() {
         return ExitCode::FAILURE;

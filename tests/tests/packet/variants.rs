@@ -16,10 +16,10 @@ use lb_common::Hook;
 use crate::common::{program::describe_frame_difference, variant::Variant};
 
 /// The output frames of a test in order, by the number of the node and the input frame.
-type OutputFrames = BTreeMap<(u32, Vec<u8>), Vec<Vec<u8>>>;
+pub(crate) type OutputFrames = BTreeMap<(u32, Vec<u8>), Vec<Vec<u8>>>;
 
 /// The output frames of each test that has passed, by its name and for each of its variants.
-static FINISHED_RUNS: Mutex<BTreeMap<&str, Vec<(Variant, OutputFrames)>>> =
+pub(crate) static FINISHED_RUNS: Mutex<BTreeMap<&str, Vec<(Variant, OutputFrames)>>> =
     Mutex::new(BTreeMap::new());
 
 thread_local! {
