@@ -7,6 +7,7 @@ mod fresh;
 pub(crate) mod fuzz;
 pub(crate) mod kernel;
 pub(crate) mod lint;
+mod mechanisms;
 mod raised_findings;
 mod registry;
 mod result_cache;
@@ -35,16 +36,18 @@ use crate::{
 };
 
 pub(crate) const HELP: &str = "\
-Without arguments, the tiers unit, packet and lan run. The others run by name or with --all. A tier that
-has passed with the same programs and files is not run again, unless it is named. The output ends with
-the slowest tests, a line for each tier and each flaky test, and the line `N passed, N failed, N skipped`.
+Without arguments, these run: the tiers unit and simulation, the variant tc/fast of packet, and one test
+of lan for each mechanism, as listed in tests/tests/lan/mechanisms.txt. --rest runs the other tests of
+packet and lan. A tier that is named runs whole. A tier that has passed with the same programs and files
+is not run again, unless it is named. The output ends with the slowest tests, a line for each tier and
+each flaky test, and the line `N passed, N failed, N skipped`.
 
 The test programs of packet, model, lan, scenarios and cluster need root, and use sudo if necessary. The
 tiers kernel and vm run in virtual machines. Their kernels and disk (about 450 MB) are downloaded once, to
-~/.cache/naru. Up to three failed tests of lan or of the sample of scenarios run again, one at a time. One
-that passes then is flaky: it fails no run, but its tier is not remembered as passed.
+~/.cache/naru. Only --rest retries: up to three failed tests of lan run again, one at a time. One that
+passes then is flaky: it fails no run, but its tier is not remembered as passed.
 
-With --all, every tier runs, with its long tests and without retries, and the tier kernel runs every
+With --all, every tier runs, with its long tests, and the tier kernel runs every
 packet case on more kernels. This takes hours. After an interruption, the same command continues with
 the tiers and kernels that have not passed. A change of the eBPF programs has to pass it.
 
@@ -72,6 +75,7 @@ history, and keeps the program in ~/.cache/naru/releases.
 
 Examples:
   cargo xtask test
+  cargo xtask test --rest
   cargo xtask test lint unit
   cargo xtask test unit -- maglev    # only tests whose name contains this word
   cargo xtask test conformance -- LoadBalancers";
@@ -82,9 +86,12 @@ pub(crate) struct Args {
     /// The tiers to run
     #[arg(value_enum, value_name = "TIER")]
     tiers: Vec<TestTier>,
-    /// Run every tier, with long tests and all cases on each kernel, and retry nothing
+    /// Run every tier, with long tests and all cases on each kernel
     #[arg(long)]
     all: bool,
+    /// Run the tests of packet and lan that a run without arguments leaves out
+    #[arg(long, conflicts_with_all = ["tiers", "all", "tail"])]
+    rest: bool,
     /// Skip a tier that this machine cannot run, instead of failing
     #[arg(long)]
     allow_skip: bool,
@@ -113,7 +120,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
     let tiers = match args.scope() {
         _ if !args.tiers.is_empty() => args.tiers.clone(),
         TestScope::All => TestTier::value_variants().to_vec(),
-        _ => TestTier::DEFAULT.to_vec(),
+        TestScope::Rest => TestTier::SPLIT.to_vec(),
+        TestScope::Quick | TestScope::Usual => TestTier::DEFAULT.to_vec(),
     };
     if !args.allow_skip {
         check_machine(&tiers)?;
@@ -133,7 +141,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode> {
         let run = || fail_if_no_test_ran(&name, run_tier_or_reuse_cached_result(*tier, args));
         let is_long =
             args.all || *tier == TestTier::Scenarios && !runner::runs_scenario_sample(args.scope());
-        let budget = (!is_long).then(|| tier.time_budget());
+        let budget = (!is_long).then(|| tier.time_budget(args.scope()));
         TierResult::measure(&name, budget, run)
     }));
     Ok(print_summary(&tier_results))
@@ -196,24 +204,36 @@ fn can_run(tier: TestTier) -> bool {
 /// Runs a tier, or reuses its last passing result if its inputs are unchanged. Results are reused
 /// only without tier names and test arguments.
 fn run_tier_or_reuse_cached_result(tier: TestTier, args: &Args) -> Result<TestResults> {
-    let run = || tier.run_tests(args.scope(), &args.tail);
     if !args.tiers.is_empty() || !args.tail.is_empty() {
-        return run();
+        return tier.run_tests(args.scope(), &args.tail);
     }
-    let Some(inputs) = TestTierInputDigests::compute(tier)? else {
-        return run();
+    let inputs = TestTierInputDigests::compute(tier)?;
+    let name = |scope: TestScope| format!("{scope:?}-{}", cli_name(&tier)).to_lowercase();
+    let reuse_or_run = |scope| match &inputs {
+        Some(inputs) => inputs.reuse_or_run(&name(scope), || tier.run_tests(scope, &[])),
+        None => tier.run_tests(scope, &[]),
     };
-    let name = format!("{}{}", if args.all { "all-" } else { "" }, cli_name(&tier));
-    if !args.all || tier != TestTier::Kernel {
-        return inputs.reuse_or_run(&name, run);
+    match (args.scope(), &inputs) {
+        // The checks of a whole tier also need the logs and frames that the quick part leaves with these inputs.
+        (TestScope::Rest, _) => {
+            let quick = reuse_or_run(TestScope::Quick)?;
+            let mut results = reuse_or_run(TestScope::Rest)?;
+            if quick.counts.failed > 0 {
+                results += quick;
+            }
+            Ok(results)
+        }
+        // All kernels take hours, so each group is remembered by itself.
+        (TestScope::All, Some(inputs)) if tier == TestTier::Kernel => {
+            let mut total = TestResults::default();
+            for (group, kernels) in kernel::group_all_kernels()? {
+                let run = || kernel::run_kernel_tier(kernels, true, &[]);
+                total += inputs.reuse_or_run(&format!("{}-{group}", name(TestScope::All)), run)?;
+            }
+            Ok(total)
+        }
+        (scope, _) => reuse_or_run(scope),
     }
-    // All kernels take hours, so each group is remembered by itself.
-    let mut total = TestResults::default();
-    for (group, kernels) in kernel::group_all_kernels()? {
-        let run = || kernel::run_kernel_tier(kernels, true, &[]);
-        total += inputs.reuse_or_run(&format!("{name}-{group}"), run)?;
-    }
-    Ok(total)
 }
 
 /// Returns a tier's results, counting an error or a run that executed no test as one failure.
@@ -300,9 +320,14 @@ fn format_slowest_tests(tier_results: &[TierResult]) -> String {
 
 impl Args {
     fn scope(&self) -> TestScope {
-        match self.all {
-            true => TestScope::All,
-            false => TestScope::Usual,
+        if self.all {
+            TestScope::All
+        } else if self.rest {
+            TestScope::Rest
+        } else if self.tiers.is_empty() && self.tail.is_empty() {
+            TestScope::Quick
+        } else {
+            TestScope::Usual
         }
     }
 }

@@ -75,6 +75,8 @@ impl TestTierInputDigests {
             println!("{name}: nothing has changed since it passed");
             return Ok(counts.into());
         }
+        // The run replaces the logs and frames of the remembered one, which `--rest` would otherwise trust.
+        files::write(&cache_file, "")?;
         let results = run()?;
         let TestCounts {
             passed,
@@ -124,6 +126,8 @@ mod tests {
         assert!(has_run("a", "lan", 0, &[]));
         assert!(!has_run("a", "lan", 0, &[]));
         assert!(has_run("a", "all-lan", 0, &[]));
+        assert!(has_run("b", "lan", 0, &[]));
+        assert!(has_run("c", "lan", 1, &[]));
         assert!(has_run("b", "lan", 0, &[]));
     }
 }

@@ -54,11 +54,9 @@ impl TestResults {
 }
 
 /// Extracts the test name from the `---- name stdout ----` header of a failed test's output.
-/// libtest-mimic leaves out the word `stdout`.
 fn failed_test_name(output: &str) -> Option<&str> {
     let line = output.lines().next()?.strip_prefix("---- ")?;
-    let name = line.strip_suffix(" ----")?;
-    Some(name.strip_suffix(" stdout").unwrap_or(name))
+    line.strip_suffix(" stdout ----")
 }
 
 #[cfg(test)]

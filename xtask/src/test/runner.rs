@@ -1,12 +1,12 @@
 //! Runs each test tier with the privileges, environment and arguments that it needs.
 
-use std::{env, ffi::OsString, panic::resume_unwind, thread};
+use std::{env, ffi::OsString, panic::resume_unwind, path::PathBuf, thread};
 
 use anyhow::Result;
 
 use super::{
     cargo_test::CargoTest,
-    cluster, fresh, fuzz, kernel, lint, raised_findings,
+    cluster, fresh, fuzz, kernel, lint, mechanisms, raised_findings,
     results::TestResults,
     tier::{TestScope, TestTier},
     vagrant, vm,
@@ -20,6 +20,8 @@ use crate::{
 };
 
 const SCENARIOS_VARIABLE: &str = "NARU_SCENARIOS";
+/// The end of the names of the packet tests that run without arguments. The lab's agents use this variant.
+const QUICK_PACKET_VARIANT: &str = "[tc/fast]";
 /// The tests of `lan` mostly wait, and the lab limits how many of their agents start at once.
 const LAN_TESTS_PER_TWO_CORES: usize = 8;
 /// Scenarios send traffic all the time. More of them would starve the agents, which then miss the deadlines
@@ -54,12 +56,9 @@ impl TestTier {
                     .run_tests(test_args)
             }
             Self::Simulation => CargoTest::for_tier(self)?.run_tests(test_args),
-            Self::Packet => CargoTest::for_tier(self)?
-                .with_root_privileges()
-                .with_slow_test_cases(all)
-                .run_tests(test_args),
+            Self::Packet => run_packet_tier(scope, test_args),
             Self::Model => run_model_tier(all, test_args),
-            Self::Lan => run_lan_tier(all, test_args),
+            Self::Lan => run_lan_tier(scope, test_args),
             Self::Scenarios => run_scenarios_tier(scope, test_args),
             Self::Twins => run_twins_tier(all, test_args),
             Self::Browser | Self::Soak => {
@@ -124,35 +123,81 @@ fn run_model_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     })
 }
 
-fn run_lan_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
+/// Returns the path of a file that a run of `scope` leaves for later checks. It lies beside the result cache,
+/// because a remembered run stands for its files too.
+fn record_path(scope: TestScope, name: &str) -> PathBuf {
+    let name = format!("{scope:?}-{name}").to_lowercase();
+    host::target_dir().join("xtask/passed").join(name)
+}
+
+fn run_packet_tier(scope: TestScope, test_args: &[String]) -> Result<TestResults> {
+    let mut run = CargoTest::for_tier(TestTier::Packet)?
+        .with_root_privileges()
+        .with_slow_test_cases(scope == TestScope::All);
+    let quick_results = record_path(TestScope::Quick, "packet.frames");
+    match scope {
+        TestScope::Quick => {
+            // A file that the test program created would belong to root.
+            files::write(&quick_results, "")?;
+            run.set_env("NARU_SAVE_PACKET_RESULTS", quick_results);
+            run.run_tests(&[QUICK_PACKET_VARIANT.to_owned()])
+        }
+        TestScope::Rest => {
+            run.set_env("NARU_LOAD_PACKET_RESULTS", quick_results);
+            run.run_tests(&["--skip", QUICK_PACKET_VARIANT].map(String::from))
+        }
+        TestScope::Usual | TestScope::All => run.run_tests(test_args),
+    }
+}
+
+fn run_lan_tier(scope: TestScope, test_args: &[String]) -> Result<TestResults> {
+    let all = scope == TestScope::All;
     if all {
         setup::ensure_prerequisites(&[Task::Ufw])?;
     }
     let bin_dir = host::build_debug_binaries()?;
-    let agent_logs = host::target_dir().join("lan-agents.log");
-    files::write(&agent_logs, "")?;
-    let is_whole_tier = test_args.is_empty();
-    let mut test_args = test_args.to_vec();
-    test_args.extend(all.then(|| "--include-ignored".to_owned()));
-    let mut results = run_lab_tests(!all, LAN_TESTS_PER_TWO_CORES, test_args, |test_args| {
+    let log_path = |scope| record_path(scope, "lan.log");
+    files::write(&log_path(scope), "")?;
+    let run = |test_args: &[String]| {
         let mut run = CargoTest::for_tier(TestTier::Lan)?
             .with_root_privileges()
             .with_slow_test_cases(all)
             .with_test_durations();
         run.set_binary_dir(&bin_dir)
-            .set_env("NARU_AGENT_LOGS", &agent_logs);
-        run.run_tests(test_args)
-    })?;
-    if is_whole_tier {
-        results += raised_findings::check_agent_logs(&files::read(&agent_logs)?)?;
+            .set_env("NARU_AGENT_LOGS", log_path(scope));
+        run.run_tests(&add_thread_count(test_args, LAN_TESTS_PER_TWO_CORES))
+    };
+    let exact = ["--exact".to_owned()];
+    match scope {
+        TestScope::Quick => {
+            let tests = mechanisms::list_tests()?;
+            let results = run(&[&exact[..], &tests].concat())?;
+            Ok(mechanisms::fail_unless_all_ran(&tests, results))
+        }
+        TestScope::Rest => {
+            let tests = mechanisms::list_tests()?;
+            let skips = Vec::from_iter(tests.iter().map(|test| format!("--skip={test}")));
+            let first = run(&[&exact[..], &skips].concat())?;
+            let mut results = retry_failed_tests(first, run)?;
+            let logs = files::read(&log_path(TestScope::Quick))? + &files::read(&log_path(scope))?;
+            results += raised_findings::check_agent_logs(&logs)?;
+            Ok(results)
+        }
+        TestScope::Usual | TestScope::All => {
+            let long_tests = Vec::from_iter(all.then(|| "--include-ignored".to_owned()));
+            let mut results = run(&[test_args, &long_tests].concat())?;
+            if test_args.is_empty() {
+                results += raised_findings::check_agent_logs(&files::read(&log_path(scope))?)?;
+            }
+            Ok(results)
+        }
     }
-    Ok(results)
 }
 
 /// Returns the scenarios that `NARU_SCENARIOS` selects, or else those of `scope`.
 fn select_scenarios(scope: TestScope) -> OsString {
     env::var_os(SCENARIOS_VARIABLE).unwrap_or_else(|| match scope {
-        TestScope::Usual => "alone,pairs,0-19".into(),
+        TestScope::Quick | TestScope::Rest | TestScope::Usual => "alone,pairs,0-19".into(),
         TestScope::All => "alone,pairs,0-199,overlapping-faults 0-99".into(),
     })
 }
@@ -164,44 +209,25 @@ pub(super) fn runs_scenario_sample(scope: TestScope) -> bool {
 
 fn run_scenarios_tier(scope: TestScope, test_args: &[String]) -> Result<TestResults> {
     let bin_dir = host::build_debug_binaries()?;
-    run_lab_tests(
-        runs_scenario_sample(scope),
-        SCENARIOS_PER_TWO_CORES,
-        test_args.to_vec(),
-        |test_args| {
-            let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
-            run.set_binary_dir(&bin_dir)
-                .set_env(SCENARIOS_VARIABLE, select_scenarios(scope));
-            run.run_tests(test_args)
-        },
-    )
+    let mut run = CargoTest::for_tier(TestTier::Scenarios)?.with_root_privileges();
+    run.set_binary_dir(&bin_dir)
+        .set_env(SCENARIOS_VARIABLE, select_scenarios(scope));
+    run.run_tests(&add_thread_count(test_args, SCENARIOS_PER_TWO_CORES))
 }
 
 fn run_twins_tier(all: bool, test_args: &[String]) -> Result<TestResults> {
     let (bin_dir, ufw_dir) = (host::build_debug_binaries()?, setup::ufw::package_dir()?);
-    run_lab_tests(
-        !all,
-        TWIN_SEEDS_PER_TWO_CORES,
-        test_args.to_vec(),
-        |test_args| {
-            let mut run = CargoTest::for_tier(TestTier::Twins)?
-                .with_root_privileges()
-                .with_slow_test_cases(all);
-            run.set_binary_dir(&bin_dir)
-                .set_env("NARU_UFW_DIR", &ufw_dir);
-            run.run_tests(test_args)
-        },
-    )
+    let mut run = CargoTest::for_tier(TestTier::Twins)?
+        .with_root_privileges()
+        .with_slow_test_cases(all);
+    run.set_binary_dir(&bin_dir)
+        .set_env("NARU_UFW_DIR", &ufw_dir);
+    run.run_tests(&add_thread_count(test_args, TWIN_SEEDS_PER_TWO_CORES))
 }
 
-/// Runs tests that each build a lab, several at a time. If `may_retry` is set, then runs the failed
-/// ones again one at a time, so that other tests cannot disturb them.
-fn run_lab_tests(
-    may_retry: bool,
-    tests_per_two_cores: usize,
-    mut test_args: Vec<String>,
-    run: impl Fn(&[String]) -> Result<TestResults>,
-) -> Result<TestResults> {
+/// Returns `test_args` with the number of tests that run at a time, unless they already set it.
+fn add_thread_count(test_args: &[String], tests_per_two_cores: usize) -> Vec<String> {
+    let mut test_args = test_args.to_vec();
     if !test_args
         .iter()
         .any(|arg| arg.starts_with("--test-threads"))
@@ -209,16 +235,22 @@ fn run_lab_tests(
         let threads = count_cores() * tests_per_two_cores / 2;
         test_args.push(format!("--test-threads={threads}"));
     }
-    let first = run(&test_args)?;
+    test_args
+}
+
+/// Runs the failed tests of `first` again one at a time, so that other tests cannot disturb them.
+fn retry_failed_tests(
+    first: TestResults,
+    run: impl Fn(&[String]) -> Result<TestResults>,
+) -> Result<TestResults> {
     let to_retry = first.tests_to_retry();
-    if to_retry.is_empty() || !may_retry {
+    if to_retry.is_empty() {
         return Ok(first);
     }
     println!("\n==== retrying: {}", to_retry.join(", "));
     let mut retry = TestResults::default();
-    // libtest-mimic accepts only one name.
     for name in to_retry {
-        retry += run(&["--exact", "--include-ignored", name].map(String::from))?;
+        retry += run(&["--exact", name].map(String::from))?;
     }
     Ok(first.merge_retry(retry))
 }

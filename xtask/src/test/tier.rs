@@ -57,9 +57,13 @@ pub(crate) enum TestTier {
 /// The share of a tier's tests that runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TestScope {
+    /// No tier is named: `packet` runs one variant, and `lan` one test for each mechanism.
+    Quick,
+    /// `--rest` is given: the tests of `Usual` that `Quick` leaves out.
+    Rest,
     /// The long tests are left out.
     Usual,
-    /// `--all` is given: long tests run too, and no test is retried.
+    /// `--all` is given: long tests run too.
     All,
 }
 
@@ -68,16 +72,21 @@ pub(crate) enum TestScope {
 impl TestTier {
     /// The tiers that run if none is named on the command line.
     pub(crate) const DEFAULT: [Self; 4] = [Self::Unit, Self::Simulation, Self::Packet, Self::Lan];
+    /// The tiers of which only a part runs if none is named.
+    pub(super) const SPLIT: [Self; 2] = [Self::Packet, Self::Lan];
 
     /// Returns the time that the tier may take on two cores of an AMD EPYC, excluding the build. The summary
     /// reports a tier that exceeds it, so that slowdowns get fixed before they add up.
-    pub(super) const fn time_budget(self) -> Duration {
+    pub(super) const fn time_budget(self, scope: TestScope) -> Duration {
+        let is_quick = matches!(scope, TestScope::Quick);
         Duration::from_secs(match self {
             Self::Lint => 240,
             Self::Unit => 120,
             Self::Simulation => 90,
+            Self::Packet if is_quick => 45,
             Self::Packet => 130,
             Self::Model => 80,
+            Self::Lan if is_quick => 90,
             Self::Lan => 630,
             Self::Scenarios => 300,
             Self::Twins | Self::Browser => 90,

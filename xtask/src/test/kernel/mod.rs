@@ -91,7 +91,7 @@ pub(super) fn unsupported_reason() -> Option<&'static str> {
 /// Returns the kernels that `NARU_KERNELS` names, or else those of `scope`.
 pub(super) fn select_kernels(scope: TestScope) -> Result<Vec<KernelSeries>> {
     let default: &[KernelSeries] = match scope {
-        TestScope::Usual => &series::DEFAULT,
+        TestScope::Quick | TestScope::Rest | TestScope::Usual => &series::DEFAULT,
         TestScope::All => &series::ALL,
     };
     series::select_kernel_series(env::var("NARU_KERNELS").ok().as_deref(), default)
