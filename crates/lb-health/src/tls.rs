@@ -47,12 +47,18 @@ struct ServerVerifier {
     schemes: Vec<SignatureScheme>,
 }
 
+/// Builds the provider with X25519 as its first group, for which the ClientHello carries a key share. The default
+/// begins with P-384, which costs the agent and the backend several times the CPU time in every check.
 #[expect(
     deprecated,
     reason = "ring lacks post-quantum key exchange, but is the provider of the Kubernetes client too"
 )]
 fn build_provider() -> Arc<CryptoProvider> {
-    Arc::new(ring::default_provider())
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    Arc::new(CryptoProvider {
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..ring::default_provider()
+    })
 }
 
 /// Builds the client configuration for one check. The files are read each time, so that a renewed
@@ -323,6 +329,13 @@ IQCElOxAzfioRj0aLC/Ilgnx0ioNH5iz1cZSTvgYMRNzOwIhAMkU0GIkQxEAvqPL
 ksdefix1XbxXuU3Zq/me3sQ5CyJZ
 -----END CERTIFICATE-----
 ";
+
+    #[test]
+    fn a_check_prefers_the_cheapest_key_exchange() {
+        use rustls::NamedGroup::{X25519, secp256r1, secp384r1};
+        let groups = Vec::from_iter(build_provider().kx_groups.iter().map(|group| group.name()));
+        assert_eq!(groups, [X25519, secp256r1, secp384r1]);
+    }
 
     #[test]
     fn a_trusted_self_signed_certificate_must_be_valid_and_name_the_server() {

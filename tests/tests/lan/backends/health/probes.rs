@@ -11,7 +11,7 @@ use crate::support::scene::{
 };
 
 /// The thresholds of all checks. The timeout stays at its default, because a test machine is busy.
-const FAST: &str = "interval: 200ms, rise: 1, fall: 1";
+const THRESHOLDS: &str = "rise: 1, fall: 1";
 
 /// Creates two CAs, a server certificate for `web.test` and `$ADDRESS`, a client certificate, a
 /// self-signed certificate, and certificates with algorithms that the check cannot verify.
@@ -82,9 +82,15 @@ const NGINX_CONFIG: &str = "
             ssl_certificate_key DIR/sha1.key;
             return 204;
         }
+        server {
+            listen 448 ssl;
+            ssl_protocols TLSv1.3;
+            ssl_ecdh_curve secp384r1;
+            return 204;
+        }
     }";
 
-/// Builds a lab whose only pod also runs nginx, on the ports 80 and 443 to 447. The certificates are
+/// Builds a lab whose only pod also runs nginx, on the ports 80 and 443 to 448. The certificates are
 /// in the lab's directory.
 fn build_lab_with_nginx() -> (Lab, Manifests, Process) {
     let (lab, manifests) = scene::build_lab(scene::topology_with_pods(1));
@@ -108,10 +114,16 @@ fn service_entry(lab: &Lab, name: &str, port: &str, backend_port: u16, check: &s
     let backends: Vec<_> = pods
         .map(|pod| format!("{}:{backend_port}", pod.address))
         .collect();
+    // One nginx process answers all HTTPS checks. Over 100 handshakes a second would overload it on a busy core.
+    let interval = if check.contains("https:") {
+        "1s"
+    } else {
+        "200ms"
+    };
     let check = check.replace("DIR", lab.dir().to_str().unwrap());
     format!(
         "- name: {name}\n  frontend: {VIP}:{port}\n  backends: {backends:?}\n  \
-         health_check: {{{check}, {FAST}}}\n"
+         health_check: {{{check}, interval: {interval}, {THRESHOLDS}}}\n"
     )
 }
 
@@ -175,6 +187,7 @@ fn https_checks_verify_the_certificate_the_status_and_the_body() {
         446 | check: 'https:/', verify: false | a CBC cipher
         447 | check: 'https:/', ca_file: DIR/ca.crt | cannot verify signatures with SHA-1
         447 | check: 'https:/', ca_file: DIR/sha1.crt | healthy
+        448 | check: 'https:/', ca_file: DIR/ca.crt | healthy
         444 | check: 'https:/', ca_file: DIR/self-signed.crt | healthy
         444 | check: 'https:/', ca_file: DIR/ca.crt | give the check the CA that signed
         444 | check: 'https:/', verify: false, status: 200 | answers 204 No Content instead of 200
