@@ -20,7 +20,7 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     // These need a cluster.
     ("agent-missing", "tests/tests/cluster/install/absent_nodes.rs"),
     ("definition-deleted", "tests/tests/cluster/install/addresses.rs"),
-    // These depend only on gossip and the configuration, so the simulation raises them.
+    // These depend only on gossip, the configuration and the packets of clients, so the simulation raises them.
     ("configs-differ", "tests/simulation/tests/decisions/routine_changes.rs"),
     ("default-mode-differs", "tests/simulation/tests/decisions/group_changes.rs"),
     ("duplicate-node-name", "tests/simulation/tests/decisions/group_changes.rs"),

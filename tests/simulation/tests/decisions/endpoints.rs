@@ -6,9 +6,9 @@ use naru_simulation::{Host, ManualClient, StopReason, sleep_ms};
 
 use super::support::{
     Service, ask, ask_once, create_cluster, describe_pool, drain_backend, identify, is_refused,
-    list_other_nodes, open_answered_connection, query_status, start_members, start_with_options,
-    wait_for, wait_for_frontend, wait_for_stable_owner, wait_until_owned_by, wait_until_served_by,
-    write_manifest,
+    list_other_nodes, open_answered_connection, query_status, start_members, start_single_node,
+    start_with_options, wait_for, wait_for_frontend, wait_for_stable_owner, wait_until_owned_by,
+    wait_until_served_by, write_manifest,
 };
 use crate::group::{Group, VIP, WEB};
 
@@ -42,15 +42,6 @@ fn start_cluster() -> (Group, [Host; 3]) {
     wait_for("the VIP is released", || group.list_owners(VIP).is_empty());
     let others = list_other_nodes(&group, owner);
     (group, [owner, others[0], others[1]])
-}
-
-fn start_single_node(service: impl FnOnce(&Group) -> Service) -> (Group, Host, Service) {
-    let group = create_cluster(1);
-    let (node, service) = (group.nodes[0], service(&group));
-    service.write(&[node]);
-    start_with_options(node, &[]);
-    wait_until_owned_by(&group, VIP, node);
-    (group, node, service)
 }
 
 #[track_caller]
@@ -166,7 +157,7 @@ fn an_address_without_a_usable_backend_keeps_an_owner_until_its_last_connection_
     start_members(&group);
     let make_unready = || {
         Service {
-            are_endpoints_ready: false,
+            unready_endpoints: vec![server],
             ..service.clone()
         }
         .write(&group.nodes);

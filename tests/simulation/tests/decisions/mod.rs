@@ -2,6 +2,7 @@
 
 mod agreement;
 mod as_on_linux;
+mod endpoint_conditions;
 mod endpoints;
 mod failover;
 mod floating_addresses;
@@ -18,6 +19,7 @@ pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
     [
         agreement::TESTS,
         as_on_linux::TESTS,
+        endpoint_conditions::TESTS,
         endpoints::TESTS,
         failover::TESTS,
         floating_addresses::TESTS,

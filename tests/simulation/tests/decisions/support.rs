@@ -11,7 +11,7 @@ use naru_simulation::{
     Client, Host, ManualClient, StopReason, Switch, now, read_log, sleep_ms, wait_until,
 };
 
-use crate::group::{Group, PORT_ON_NODES, WEB};
+use crate::group::{Group, PORT_ON_NODES, VIP, WEB};
 
 /// It stays below 30 s, after which timers such as the reset hold expire, and would hide a missing reaction.
 const WAIT_TIMEOUT_MS: u64 = 25_000;
@@ -35,7 +35,12 @@ pub(super) struct Service {
     pub(super) app: &'static str,
     /// The hosts whose servers are the endpoints.
     pub(super) endpoints: Vec<Host>,
-    pub(super) are_endpoints_ready: bool,
+    /// The endpoints that fail their readiness probes.
+    pub(super) unready_endpoints: Vec<Host>,
+    /// The endpoints that are terminating, and still serve.
+    pub(super) terminating_endpoints: Vec<Host>,
+    /// Further fields of `spec`, each with its comma.
+    pub(super) further_spec: &'static str,
 }
 
 impl Service {
@@ -52,7 +57,9 @@ impl Service {
             policy: "Cluster",
             app: name,
             endpoints: endpoints.into(),
-            are_endpoints_ready: true,
+            unready_endpoints: Vec::new(),
+            terminating_endpoints: Vec::new(),
+            further_spec: "",
         }
     }
 
@@ -78,7 +85,7 @@ impl Service {
             session_affinity,
             policy,
             app,
-            are_endpoints_ready: is_ready,
+            further_spec,
             ..
         } = self;
         let list_ports = |port: u16| {
@@ -101,14 +108,18 @@ impl Service {
         for host in &self.endpoints {
             host.set_serving(self.target_port, true);
             let (ip, node) = (host.ip(), host.name());
+            let is_serving = !self.unready_endpoints.contains(host);
+            let is_terminating = self.terminating_endpoints.contains(host);
+            let is_ready = is_serving && !is_terminating;
             endpoints += &format!(
-                "{{addresses: [{ip}], nodeName: {node}, conditions: {{ready: {is_ready}, serving: {is_ready}}},
+                "{{addresses: [{ip}], nodeName: {node},
+                  conditions: {{ready: {is_ready}, serving: {is_serving}, terminating: {is_terminating}}},
                   targetRef: {{kind: Pod, namespace: default, name: {app}-{node}}}}},"
             );
         }
         let text = format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, annotations: {{{annotations}}}}},
-              spec: {{type: LoadBalancer, {request} externalTrafficPolicy: {policy}, selector: {{app: {app}}},
+              spec: {{type: LoadBalancer, {request} {further_spec} externalTrafficPolicy: {policy}, selector: {{app: {app}}},
               sessionAffinity: {session_affinity}, ports: [{ports}]}}}}\n---\n\
              {{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, ports: [{target_ports}],
               metadata: {{name: {name}, labels: {{kubernetes.io/service-name: {name}}}}}, endpoints: [{endpoints}]}}"
@@ -186,6 +197,18 @@ pub(super) fn start_with_options(node: Host, options: &[String]) {
     };
     node.start_agent(&[&[source, "--max-flows=8192".to_owned()], options].concat());
     wait_for("the agent answers", || node.status().is_some());
+}
+
+/// Starts a node without a group, with the Service that `describe` returns, and waits until it has [`VIP`].
+pub(super) fn start_single_node(
+    describe: impl FnOnce(&Group) -> Service,
+) -> (Group, Host, Service) {
+    let group = create_cluster(1);
+    let (node, service) = (group.nodes[0], describe(&group));
+    service.write(&[node]);
+    start_with_options(node, &[]);
+    wait_until_owned_by(&group, VIP, node);
+    (group, node, service)
 }
 
 pub(super) fn format_key_option(node: Host) -> String {
@@ -282,6 +305,14 @@ pub(super) fn query_gossip(node: Host) -> GossipStatus {
 pub(super) fn query_member_state(observer: Host, node: Host) -> String {
     let member = query_gossip(observer).members.remove(&node.name());
     member.map(|member| member.state).unwrap_or_default()
+}
+
+#[track_caller]
+pub(super) fn query_services(node: Host) -> Vec<lb_api::Service> {
+    match node.request(&Request::Services) {
+        Ok(Reply::Services(services)) => services,
+        other => panic!("{other:?}"),
+    }
 }
 
 #[track_caller]

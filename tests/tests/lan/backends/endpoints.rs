@@ -1,4 +1,4 @@
-//! Endpoints that die, terminate gracefully or are all removed.
+//! Endpoints that die or are removed.
 
 use std::{
     io::{ErrorKind, Write},
@@ -14,7 +14,7 @@ use crate::support::{
     probe,
     scene::{
         self, CLIENT_ADDRESS, Scene, TCP_SERVICE, VIP, assert_connections_alive, find_row,
-        json_rows, string_field, wait_until,
+        string_field, wait_until,
     },
 };
 
@@ -98,61 +98,6 @@ fn a_removed_dead_pod_gets_no_requests_and_connections_to_other_pods_survive() {
 }
 
 #[test]
-fn a_pod_that_fails_its_readiness_probe_keeps_its_connections_and_gets_no_other_traffic() {
-    let scene = Scene::new();
-    let victims = [true, false].map(|local| scene.first_pod(local).name);
-    let mut streams = victims.each_ref().map(|pod| connect_to_pod(&scene, pod));
-    scene.udp_responders(20_000..20_005);
-    scene.set_endpoints(scene.pods().iter().map(|pod| Endpoint {
-        ready: !victims.contains(&pod.name),
-        serving: !victims.contains(&pod.name),
-        ..pod.into()
-    }));
-
-    for (stream, pod) in streams.iter_mut().zip(&victims) {
-        assert_eq!(probe::query_pod_name(stream).unwrap(), *pod);
-        assert!(!scene.count_responses(10).contains_key(pod));
-        assert!(!scene.udp_responders(20_000..20_005).contains(pod));
-    }
-}
-
-#[test]
-fn a_terminating_pod_gets_no_new_connections_and_keeps_existing_ones_until_it_is_removed() {
-    let scene = Scene::new();
-    let open = scene.hold_connections(2 * scene.pods().len());
-    let datagrams = scene.udp_responders(20_000..20_005);
-    let victims = [true, false].map(|local| scene.first_pod(local).name);
-    let all = scene.pods().iter().map(Endpoint::from);
-    let (leaving, staying): (Vec<_>, Vec<_>) =
-        all.partition(|endpoint| victims.contains(&endpoint.pod));
-    let draining = leaving.into_iter().map(Endpoint::into_terminating);
-    scene.set_endpoints(draining.chain(staying.iter().cloned()));
-
-    let by_pod = scene.count_responses(60);
-    assert_eq!(by_pod.len(), 3, "{by_pod:?}");
-    let new_udp_responders = scene.udp_responders(21_000..21_030);
-    let gets_new = |pod: &String| by_pod.contains_key(pod) || new_udp_responders.contains(pod);
-    assert!(!victims.iter().any(gets_new));
-    assert_connections_alive(&open, &[]);
-    // Existing UDP flows keep their backends.
-    assert_eq!(scene.udp_responders(20_000..20_005), datagrams);
-
-    // Remove the terminating pods. Their remaining connections are reset instead of being left to
-    // time out.
-    scene.set_endpoints(staying);
-    assert_connections_alive(&open, &victims);
-    let moved = scene.udp_responders(20_000..20_005);
-    for (old, new) in datagrams.iter().zip(&moved) {
-        let gone = victims.contains(old);
-        assert!(
-            !victims.contains(new) && (gone || old == new),
-            "{old} {new}"
-        );
-    }
-    scene.count_responses(60);
-}
-
-#[test]
 fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_drop_packets() {
     let scene = Scene::new();
     let (client, vip) = (scene.lab.netns("client"), probe::socket_addr(VIP, 80));
@@ -203,24 +148,6 @@ fn a_service_without_endpoints_rejects_clients_immediately_and_other_vip_ports_d
     // The Service works again once it has endpoints.
     scene.set_endpoints(scene.pods());
     wait_until("a pod responds", pod_responds);
-}
-
-#[test]
-fn connections_to_a_removed_endpoint_survive_if_the_agent_is_configured_not_to_reset_them() {
-    let scene = Scene::with_topology(scene::topology_with_pods(3), &["--gone-flows", "leave"]);
-    let open = scene.hold_connections(2 * scene.pods().len());
-    let removed = [true, false].map(|local| scene.first_pod(local));
-    let mut rest = scene.pods().to_vec();
-    rest.retain(|pod| !removed.contains(pod));
-    scene.set_endpoints(&rest);
-    assert_connections_alive(&open, &[]);
-    scene::assert_same_pods(scene.count_responses(10).keys(), &rest);
-    // The connections also survive a restart of the agent with the same flag.
-    scene.agent.restart().unwrap();
-    assert_connections_alive(&open, &[]);
-    let flows = scene.cli_json("flows");
-    let mut flows = json_rows(&flows["flows"]).iter();
-    assert!(flows.all(|flow| flow["backend"].is_string()));
 }
 
 #[test]

@@ -4,7 +4,6 @@ pub mod agent_restart;
 pub mod daemon;
 pub mod manifest_changes;
 pub mod operator;
-pub mod renamed_ports;
 pub mod routine_changes;
 pub mod shared_resources;
 pub mod tenants;
