@@ -2,14 +2,14 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use naru_simulation::{Host, StopReason, read_log, sleep_ms};
+use naru_simulation::{Host, StopReason, read_log, sleep_ms, wait_until};
 
 use super::support::{
-    Service, assert_holds_for_ms, create_cluster, describe_pool, drain_backend, find_own_finding,
-    has_finding, list_other_nodes, query_allocation_failure, query_election, query_frontends,
-    query_gossip, query_status, restart_agent, start_members, wait_for, wait_for_frontend,
-    wait_for_stable_owner, wait_until_cleared, wait_until_owned_by, wait_until_ready,
-    write_manifest,
+    Service, ask_once, assert_holds_for_ms, create_cluster, describe_pool, drain_backend,
+    find_own_finding, has_finding, identify, list_other_nodes, query_allocation_failure,
+    query_election, query_frontends, query_gossip, query_status, restart_agent, start_members,
+    wait_for, wait_for_frontend, wait_for_stable_owner, wait_until_cleared, wait_until_owned_by,
+    wait_until_ready, write_manifest,
 };
 use crate::group::Group;
 
@@ -22,6 +22,7 @@ crate::list_tests! {
     a_vip_with_policy_local_stays_after_its_only_candidate_restarts_without_a_configuration: 1,
     a_vip_moves_away_from_a_node_on_which_all_its_backends_are_drained: 1,
     a_node_with_a_different_gossip_key_is_rejected: 1,
+    with_traffic_policy_local_the_vip_follows_a_rolling_update_without_losing_requests: 1,
 }
 
 fn write_pool(readers: &[Host], advertisement: &str) {
@@ -247,4 +248,31 @@ fn a_node_with_a_different_gossip_key_is_rejected() {
             .lines()
             .any(|line| line.contains("the agent fails") && line.contains("chmod 600"))
     );
+}
+
+/// In each step, the new endpoint becomes ready, and the old one terminates but serves until it is removed.
+fn with_traffic_policy_local_the_vip_follows_a_rolling_update_without_losing_requests() {
+    let group = start_cluster();
+    let describe = |ready: Host, terminating: &[Host]| Service {
+        policy: "Local",
+        terminating_endpoints: terminating.into(),
+        ..Service::from_pool("ingress", 30, &[&[ready], terminating].concat())
+    };
+    let service = describe(group.nodes[0], &[]);
+    service.write(&group.nodes);
+    wait_until_owned_by(&group, service.ip(), group.nodes[0]);
+    // Returns the server that answers. A repeated SYN would come too late, so no packet may be lost.
+    let send_request = || ask_once(&group, service.frontend).expect("a request is lost");
+    for step in 0..3 {
+        let [old, new] = [step, (step + 1) % 3].map(|index| group.nodes[index]);
+        assert_eq!(send_request(), identify(old));
+        describe(new, &[old]).write(&group.nodes);
+        wait_until("the new endpoint's node has the address", 5000, || {
+            send_request() == identify(new) && group.list_owners(service.ip()) == [new]
+        });
+        describe(new, &[]).write(&group.nodes);
+        assert_holds_for_ms("the new endpoint serves", 300, || {
+            send_request() == identify(new)
+        });
+    }
 }

@@ -1,4 +1,4 @@
-//! Failover in mode `dsr`: the losses of clients while nodes fail, leave and return.
+//! Failover: the losses of clients while nodes fail, leave and return.
 
 use std::collections::BTreeSet;
 
@@ -18,6 +18,9 @@ crate::list_tests! {
     with_preemption_disabled_a_vip_does_not_move_back_to_a_recovered_node: 1,
     a_node_powered_off_after_its_agent_stopped_gets_no_new_flows: 1,
     each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_healing: 1,
+    a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode: 1,
+    another_node_takes_over_the_vip_when_its_owner_loses_power: 1,
+    a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over: 1,
 }
 
 const PROBE_INTERVAL_MS: u64 = 10;
@@ -152,7 +155,16 @@ fn start_cluster(service: impl Fn(&[Host]) -> Service, options: &[&str]) -> (Gro
 }
 
 fn a_graceful_agent_stop_loses_no_request_or_connection_in_dsr_mode() {
-    let (group, owner) = start_cluster(describe_service, &[]);
+    assert_owner_restart_loses_nothing(describe_service);
+}
+
+/// With NAT and round robin, only the node that accepted a connection knows its backend.
+fn a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode() {
+    assert_owner_restart_loses_nothing(|nodes| Service::new("web", 11, nodes));
+}
+
+fn assert_owner_restart_loses_nothing(service: impl Fn(&[Host]) -> Service) {
+    let (group, owner) = start_cluster(service, &[]);
     Trial::run(&group, || owner.signal_agent(StopReason::Shutdown)).assert_nothing_lost();
     assert!(!owner.has_agent());
     Trial::run(&group, || start_agent(&group, owner)).assert_nothing_lost();
@@ -257,4 +269,23 @@ fn each_side_of_a_split_network_elects_one_vip_owner_and_one_remains_after_heali
     });
     Trial::run(&group, || owner.set_side(0)).assert_nothing_lost();
     assert_eq!(group.list_owners(VIP).len(), 1);
+}
+
+fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
+    let (group, owner) = start_cluster(describe_service, &[]);
+    let outage = Trial::run(&group, || owner.power_off());
+    outage.assert_recovery_with_one_owner();
+    // Every probe of the last second has an answer, so none has gone to the server of the failed node.
+    outage.assert_connections_alive_except_to(owner);
+    Trial::run(&group, || start_agent(&group, owner)).assert_nothing_lost();
+    assert_eq!(group.list_owners(VIP), [owner]);
+}
+
+fn a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over() {
+    let (group, owner) = start_cluster(describe_service, &[]);
+    let pause = Trial::run(&group, || owner.set_agent_paused(true));
+    pause.assert_recovery_with_one_owner();
+    let mut final_owners = pause.owners.iter().rev().take(FINAL_SAMPLE_COUNT);
+    assert!(final_owners.all(|owners| matches!(owners[..], [other] if other != owner)));
+    Trial::run(&group, || owner.set_agent_paused(false)).assert_recovery_with_one_owner();
 }

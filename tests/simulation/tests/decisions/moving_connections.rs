@@ -1,9 +1,9 @@
-//! Connections that are open while their VIP moves several times.
+//! Connections that are open while their VIP moves.
 
 use std::{net::SocketAddrV4, time::Duration};
 
 use lb_api::{Reply, Request};
-use naru_simulation::{Client, Host, StopReason, sleep_ms, wait_until};
+use naru_simulation::{Client, Host, ManualClient, StopReason, now, sleep_ms, wait_until};
 
 use super::support::{
     Service, ask_once, assert_connections_alive, create_cluster, format_key_option,
@@ -19,6 +19,7 @@ crate::list_tests! {
     a_connection_is_reset_when_the_node_dies_that_owned_the_vip_two_moves_ago: 1,
     hundreds_of_connections_survive_a_power_loss_long_after_a_planned_move: 1,
     connections_that_open_while_the_owner_stops_survive_its_shutdown: 1,
+    idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds: 1,
 }
 
 /// The age from which a connection survives the loss of its VIP's owner.
@@ -195,4 +196,24 @@ fn connections_that_open_while_the_owner_stops_survive_its_shutdown() {
     owner.power_off();
     sleep_ms(2000);
     assert_round_trips(&connections);
+}
+
+/// A reset must not come early, because the owner may only be cut off for a few seconds.
+fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds() {
+    let (group, owner) = start_cluster(|nodes| vec![Service::new("web", 11, nodes)]);
+    // Round robin gives each server a busy and an idle connection.
+    let [busy, idle] = [(); 2].map(|()| [(); 3].map(|()| open_answered_connection(&group, WEB)));
+    sleep_ms(REPLICATION_DELAY_MS);
+    owner.power_off();
+    let lost_at = now();
+    wait_for_other_owner(&group, owner);
+    busy.iter().for_each(ManualClient::send_request);
+    for connection in busy.iter().chain(&idle) {
+        wait_for("the connection is reset", || {
+            has_failed_with(connection, "ECONNRESET")
+        });
+        let (reset_at, _) = connection.record().failure.unwrap();
+        let delay = reset_at - lost_at;
+        assert!((6..10).contains(&delay.as_secs()), "reset after {delay:?}");
+    }
 }

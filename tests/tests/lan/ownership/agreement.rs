@@ -2,10 +2,10 @@
 
 use std::{
     collections::BTreeMap, fs, net::Ipv4Addr, os::unix::fs::PermissionsExt, path::Path,
-    process::Command, thread::sleep, time::Duration,
+    process::Command,
 };
 
-use naru_lab::{Agent, Endpoint, Lab, LoadOptions, Manifests, ServiceSpec, UPLINK};
+use naru_lab::{Agent, Lab, Manifests, ServiceSpec, UPLINK};
 use serde_json::Value;
 
 use crate::support::{
@@ -218,46 +218,4 @@ fn run_and_parse_json(mut command: Command) -> Value {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     serde_json::from_slice(&output.stdout).unwrap()
-}
-
-/// Simulates a rolling update: the new pod becomes ready, then the old pod terminates but keeps
-/// serving until it is removed.
-#[test]
-fn with_traffic_policy_local_the_vip_follows_a_rolling_update_without_losing_requests() {
-    let nodes = GossipCluster::new(&["ing"]);
-    let service = service_from_pool("ing", 20).with_spec_field("externalTrafficPolicy", "Local");
-    let pod = |node: &str| {
-        let mut pods = nodes.lab.topology().pods_of_app("ing");
-        Endpoint::from(pods.find(|pod| pod.node == node).unwrap())
-    };
-    let write = |endpoints: &[Endpoint]| {
-        for manifests in nodes.manifests.values() {
-            manifests
-                .write_endpoints(&service, endpoints.to_vec())
-                .unwrap();
-            manifests.write_service(&service).unwrap();
-        }
-    };
-    write(&[pod("nuc01")]);
-    wait_until("the first pod's node answers", || {
-        nodes.vip_resolves_to("nuc01")
-    });
-    let load = nodes
-        .lab
-        .client()
-        .start_load(&service.url("/"), LoadOptions::default());
-    for (old, new) in [("nuc01", "nuc02"), ("nuc02", "nuc03"), ("nuc03", "nuc01")] {
-        write(&[pod(old).into_terminating(), pod(new)]);
-        wait_until(&format!("{new} answers"), || nodes.vip_resolves_to(new));
-        write(&[pod(new)]);
-        sleep(Duration::from_millis(300));
-    }
-    let tally = load.stop().unwrap();
-    assert_eq!(tally.failed, 0, "{:?}", tally.failures);
-    assert_eq!(
-        tally.responses_by_pod.len(),
-        3,
-        "{:?}",
-        tally.responses_by_pod
-    );
 }

@@ -1,24 +1,17 @@
-//! Election of a VIP's owner, and what clients observe when that node fails. The tests demand
-//! that clients are served again; `cargo xtask bench failover` measures how soon.
+//! Gossip and failover within the limits of a real host: its socket buffers and its CPUs. The simulation
+//! tests what clients observe when an owner fails, and `cargo xtask bench failover` measures how long that lasts.
 
-use std::{collections::BTreeSet, net::Ipv4Addr, thread::sleep, time::Duration};
+use std::{net::Ipv4Addr, thread::sleep, time::Duration};
 
 use naru_lab::{
-    Algorithm, Cluster, ConnectionFate, CpuBurners, Endpoint, Fault, ServiceSpec, TrialPlan,
-    TrialRecording, UPLINK, tutorial_services,
+    Algorithm, Cluster, CpuBurners, Endpoint, Fault, ServiceSpec, TrialPlan, UPLINK,
+    tutorial_services,
 };
 
 use crate::support::{
     group::{GroupBuilder, other_nodes, wait_for_stable_owner},
     scene::{cli_json, json_rows, wait_with_timeout},
 };
-
-/// Asserts that a trial ended in a second without losses, and returns the start of that second.
-#[track_caller]
-fn expect_recovery(observation: &TrialRecording) -> Duration {
-    assert!(observation.recovered, "{:?}", observation.compute_metrics());
-    observation.udp_probes.0.last().unwrap().sent_at - Duration::from_secs(1)
-}
 
 /// Starts three nodes in DSR mode with Maglev, so that every node selects the same backend for a
 /// flow.
@@ -33,111 +26,6 @@ fn start_dsr_cluster() -> Cluster {
         .with_client("far")
         .with_services(services)
         .start()
-}
-
-/// Returns the nodes whose pods responded to requests sent at or after `since`.
-fn responding_nodes(
-    cluster: &Cluster,
-    observation: &TrialRecording,
-    since: Duration,
-) -> BTreeSet<String> {
-    let requests = observation
-        .udp_probes
-        .0
-        .iter()
-        .filter(|request| request.sent_at >= since);
-    let pods = requests.filter_map(|request| Some(&request.reply.as_ref()?.1));
-    let node = |pod: &String| cluster.lab().pod(pod).spec().node.clone();
-    pods.map(node).collect()
-}
-
-/// Injects `fault` on the owner and then reverts it. Returns what clients observed in each of the
-/// two phases.
-fn observe_fault_and_recovery(
-    cluster: &Cluster,
-    plan: &TrialPlan,
-    fault: Fault,
-    owner: &str,
-) -> [TrialRecording; 2] {
-    let during_fault = plan
-        .run_trial(cluster, |cluster| fault.inject(cluster, owner))
-        .unwrap();
-    let during_recovery = plan
-        .run_trial(cluster, |cluster| fault.revert(cluster, owner))
-        .unwrap();
-    [during_fault, during_recovery]
-}
-
-#[test]
-fn another_node_takes_over_the_vip_when_its_owner_loses_power() {
-    let cluster = start_dsr_cluster();
-    let owner = wait_for_stable_owner(&cluster);
-    let plan = TrialPlan::new(&cluster).with_connections(40);
-    let [off, on] = observe_fault_and_recovery(&cluster, &plan, Fault::NodeOff, &owner);
-    let outcome = off.compute_metrics();
-    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
-    let since = expect_recovery(&off);
-    // The pods of the failed node stop receiving new flows as well.
-    assert!(!responding_nodes(&cluster, &off, since).contains(&owner));
-    // Connections to pods on other nodes survive if they still hash to the same pod.
-    assert!(
-        outcome.connections_by_fate[&ConnectionFate::Alive] > 0,
-        "{outcome:?}"
-    );
-    assert!(
-        outcome.connections_by_fate[&ConnectionFate::PodGone] > 0,
-        "{outcome:?}"
-    );
-    let unexplained = outcome
-        .connections_by_fate
-        .get(&ConnectionFate::Unexplained);
-    assert_eq!(unexplained, None, "{outcome:?}");
-    assert_nothing_lost(&on, 40);
-}
-
-/// With NAT and round robin, only the node that accepted a connection knows its backend.
-#[test]
-fn a_graceful_agent_stop_loses_no_request_or_connection_in_nat_mode() {
-    assert_owner_restart_loses_nothing(&GroupBuilder::tutorial().start());
-}
-
-fn assert_owner_restart_loses_nothing(cluster: &Cluster) {
-    let plan = TrialPlan::new(cluster).with_connections(20);
-    for observation in observe_fault_and_recovery(
-        cluster,
-        &plan,
-        Fault::AgentStopped,
-        &wait_for_stable_owner(cluster),
-    ) {
-        assert_nothing_lost(&observation, 20);
-    }
-}
-
-/// Asserts that every request was answered and that all `held_connections` long-lived connections
-/// survived.
-#[track_caller]
-fn assert_nothing_lost(observation: &TrialRecording, held_connections: usize) {
-    let outcome = observation.compute_metrics();
-    assert!(outcome.recovered && outcome.lost_probes == 0, "{outcome:?}");
-    let alive = outcome
-        .connections_by_fate
-        .get(&ConnectionFate::Alive)
-        .copied();
-    assert_eq!(alive.unwrap_or_default(), held_connections, "{outcome:?}");
-    assert!(outcome.connections_by_fate.len() <= 1, "{outcome:?}");
-}
-
-#[test]
-fn a_node_whose_agent_hangs_stops_answering_arp_and_another_takes_over() {
-    let cluster = start_dsr_cluster();
-    let owner = wait_for_stable_owner(&cluster);
-    let plan = TrialPlan::new(&cluster);
-    let [paused, resumed] = observe_fault_and_recovery(&cluster, &plan, Fault::AgentPaused, &owner);
-    let since = expect_recovery(&paused);
-    assert!(!paused.arp_probes.responders_since(since).contains(&*owner));
-    let outcome = paused.compute_metrics();
-    assert_eq!(outcome.multiple_owners_ms, 0, "{outcome:?}");
-    expect_recovery(&resumed);
 }
 
 /// The kernel queues datagrams for absent nodes until ARP fails. That must not delay gossip to the

@@ -1,10 +1,10 @@
 //! Connections that are open while their VIP moves to another node.
 
 use std::{
-    io::{ErrorKind, Read, Write},
+    io::{Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     thread::sleep,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use naru_lab::{Algorithm, Cluster, LongLivedConnections, ServiceSpec};
@@ -101,32 +101,6 @@ fn connections_survive_when_one_owner_after_the_other_loses_power() {
     cluster.power_off(&second).unwrap();
     wait_for_other_owner(&cluster, &second);
     assert_all_alive(&cluster, &connections, &[&first, &second]);
-}
-
-#[test]
-fn idle_and_busy_connections_that_died_with_the_owner_are_reset_within_ten_seconds() {
-    let cluster = GroupBuilder::tutorial()
-        .with_client("far")
-        .with_services([service_on_port(80, &[])])
-        .start();
-    let owner = wait_for_stable_owner(&cluster);
-    let connect = || TcpStream::connect((VIP, 80));
-    let client = cluster.lab().netns("client");
-    let mut streams = [(); 2].map(|()| client.run_inside(connect).unwrap().unwrap());
-    sleep(REPLICATION_DELAY);
-    cluster.power_off(&owner).unwrap();
-    let lost_at = Instant::now();
-    wait_for_other_owner(&cluster, &owner);
-    streams[0].write_all(b"GET / HTTP/1.1\r\n").unwrap();
-    for mut stream in streams {
-        stream
-            .set_read_timeout(Some(Duration::from_secs(20)))
-            .unwrap();
-        let error = stream.read(&mut [0]).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-        let seconds = lost_at.elapsed().as_secs();
-        assert!(seconds >= 6, "reset after {seconds} s");
-    }
 }
 
 #[test]
