@@ -2,12 +2,14 @@
 
 mod agreement;
 mod as_on_linux;
+mod balancing;
 mod endpoint_conditions;
 mod endpoints;
 mod failover;
 mod floating_addresses;
 mod group_changes;
 mod links;
+mod mode_changes;
 mod moving_connections;
 mod rivals;
 mod routine_changes;
@@ -19,12 +21,14 @@ pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
     [
         agreement::TESTS,
         as_on_linux::TESTS,
+        balancing::TESTS,
         endpoint_conditions::TESTS,
         endpoints::TESTS,
         failover::TESTS,
         floating_addresses::TESTS,
         group_changes::TESTS,
         links::TESTS,
+        mode_changes::TESTS,
         moving_connections::TESTS,
         rivals::TESTS,
         routine_changes::TESTS,

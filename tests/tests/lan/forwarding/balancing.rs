@@ -1,4 +1,4 @@
-//! Backend selection: round robin, weights and Maglev.
+//! Backend selection: round robin and Maglev.
 
 use std::collections::BTreeMap;
 
@@ -6,44 +6,8 @@ use naru_lab::{Algorithm, PodKind, Protocol, RequestStats, ServiceSpec, Topology
 
 use crate::support::scene::{
     self, CLIENT_ADDRESS, Scene, URL, VIP, assert_round_robin, assert_same_pods, json_rows,
-    responder_names, services, string_field,
+    services, string_field,
 };
-
-#[test]
-fn round_robin_sends_ten_requests_to_five_pods_twice_each_over_tcp_and_udp() {
-    let scene = Scene::new();
-    let answers = scene.client().get_many(URL, 10).unwrap();
-    assert_round_robin(&responder_names(answers), scene.pods());
-    assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
-}
-
-#[test]
-fn the_weights_annotation_distributes_requests_in_exact_proportion() {
-    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(3));
-    let pods = lab.topology().pods.clone();
-    let weights = pods.iter().zip([3, 1, 0]);
-    let weights: Vec<_> = weights
-        .map(|(pod, weight)| format!("{}={weight}", pod.name))
-        .collect();
-    for service in services() {
-        let service = service.with_annotation("naru.dev/weights", &weights.join(","));
-        manifests.write_service(&service).unwrap();
-    }
-    let scene = Scene::start_agent(lab, manifests, &[]);
-    let by_tcp = responder_names(scene.client().get_many(URL, 8).unwrap());
-    for answers in [by_tcp, scene.udp_responders(20_000..20_008)] {
-        // Every cycle of four requests matches the weights, so the low-weight pod is not starved.
-        for cycle in answers.chunks(4) {
-            let count = |index: usize| {
-                cycle
-                    .iter()
-                    .filter(|name| **name == pods[index].name)
-                    .count()
-            };
-            assert_eq!((count(0), count(1), count(2)), (3, 1, 0), "{answers:?}");
-        }
-    }
-}
 
 #[test]
 fn maglev_spreads_flows_evenly_and_always_maps_a_client_port_to_the_same_pod() {

@@ -1,7 +1,6 @@
 //! The packets of outside clients: algorithms, modes, ports and the limits of the flow table.
 
 pub mod announce_mode;
-pub mod backup;
 pub mod balancing;
 pub mod dsr;
 pub mod external_access;
@@ -10,7 +9,6 @@ pub mod host_address;
 pub mod icmp_and_mtu;
 pub mod least_connections;
 pub mod map_growth;
-pub mod mode_changes;
 pub mod offload;
 pub mod plain_servers;
 pub mod port_collisions;
