@@ -2,12 +2,13 @@
 
 use std::{net::SocketAddrV4, time::Duration};
 
-use lb_api::{Reply, Request};
+use lb_api::{AddressPoolReport, Reply, Request};
 use naru_simulation::{Host, StopReason, now, sleep_ms, wait_until};
 
 use super::support::{
     Service, assert_holds_for_ms, create_cluster, describe_pool, find_own_finding, is_served_by,
-    start_with_options, wait_for, wait_for_frontend, wait_until_owned_by, write_manifest,
+    query_allocation_failure, query_services, query_status, start_with_options, wait_for,
+    wait_for_frontend, wait_for_own_finding, wait_until_owned_by, write_manifest,
 };
 use crate::{
     group::{Group, Mode, VIP},
@@ -19,6 +20,7 @@ crate::list_tests! {
     a_pool_skips_network_and_broadcast_addresses_and_addresses_used_by_other_hosts: 1,
     after_the_agent_is_killed_arp_for_the_vip_is_answered_for_about_a_minute_and_then_stops: 1,
     an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_client: 6,
+    an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is_deleted: 1,
 }
 
 fn start_node(pool: &str) -> (Group, Host) {
@@ -29,11 +31,16 @@ fn start_node(pool: &str) -> (Group, Host) {
     (group, node)
 }
 
-fn count_allocated_addresses(node: Host) -> usize {
+fn query_pools(node: Host) -> AddressPoolReport {
     let Ok(Reply::Pools(report)) = node.request(&Request::Pools) else {
         panic!("the agent lists no pools");
     };
-    report.pools.iter().map(|pool| pool.allocations.len()).sum()
+    report
+}
+
+fn count_allocated_addresses(node: Host) -> usize {
+    let pools = query_pools(node).pools;
+    pools.iter().map(|pool| pool.allocations.len()).sum()
 }
 
 fn vip_allocations_survive_agent_restarts_while_other_services_come_and_go() {
@@ -153,4 +160,65 @@ fn an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_cli
     traffic.run_for_ms(5000);
     traffic.assert_connections_work(|_| true);
     assert_eq!(std::fs::read_dir(node.path("pin/v0")).unwrap().count(), 0);
+}
+
+fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is_deleted() {
+    const CONFIG_MAP: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {namespace: metallb-system, name: config},
+        data: {config: 'address-pools: [{name: lan, protocol: layer2, addresses: [10.0.0.11-10.0.0.13]}]'}}";
+    const REASON: &str = "address is left in pool lan; add addresses, or remove Services";
+    let group = create_cluster(1);
+    let node = group.nodes[0];
+    write_manifest(&[node], "pool", CONFIG_MAP);
+    start_with_options(node, &[]);
+    let [first, second, third] = [("first", 11), ("second", 12), ("third", 13)]
+        .map(|(name, number)| Service::from_pool(name, number, &group.servers));
+    // This Service will get the address of the second, and has servers of its own.
+    let fourth = Service {
+        target_port: 4000,
+        ..Service::from_pool("fourth", 12, &group.servers)
+    };
+    let assert_allocated_and_served = |services: &[&Service]| {
+        for service in services {
+            wait_for_frontend(&[node], service);
+            let holders = &query_pools(node).pools[0].allocations[&service.ip().into()];
+            let holders = Vec::from_iter(holders.iter().map(ToString::to_string));
+            assert_eq!(holders, [format!("default/{}", service.name)]);
+            service.assert_served(&group);
+        }
+    };
+    let assert_refused = |service: &Service| {
+        service.write(&[node]);
+        let name = format!("default/{}", service.name);
+        wait_for_own_finding(node, "no-address", "trouble", &name);
+        let status = query_status(node);
+        let mut findings = status.list_findings().iter();
+        let finding = findings.find(|finding| finding.subject == name);
+        let mut ports = query_services(node).into_iter();
+        let port = ports.find(|port| port.name.starts_with(&name)).unwrap();
+        assert!(port.frontends.is_empty());
+        for text in [
+            finding.map(ToString::to_string),
+            port.no_address_reason,
+            query_allocation_failure(node, service.name),
+        ] {
+            assert!(
+                text.as_ref().is_some_and(|text| text.contains(REASON)),
+                "{text:?}"
+            );
+        }
+    };
+    for service in [&first, &second, &third] {
+        service.write(&[node]);
+        assert_allocated_and_served(&[service]);
+    }
+    assert_refused(&fourth);
+    let pool = &query_pools(node).pools[0];
+    assert_eq!((pool.in_use.v4, pool.free.v4), (3, 0));
+    assert_allocated_and_served(&[&first, &second, &third]);
+
+    second.remove(&[node]);
+    assert_allocated_and_served(&[&fourth, &first, &third]);
+    // The deleted Service returns, but its former address now belongs to another Service.
+    assert_refused(&second);
+    assert_allocated_and_served(&[&fourth]);
 }

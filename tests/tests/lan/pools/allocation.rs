@@ -73,55 +73,6 @@ fn assert_allocated_and_served(scene: &Scene, service: &ServiceSpec) {
     assert_eq!(by_pod, expected);
 }
 
-/// Waits until `naru pools` reports that the Service has no address because of `reason`.
-#[track_caller]
-fn assert_allocation_fails(scene: &Scene, name: &str, reason: &str) {
-    wait_until(&format!("{name} is refused: {reason}"), || {
-        let reported = &scene.cli_json("pools")["without_address"][format!("default/{name}")];
-        reported.as_str().is_some_and(|text| text.contains(reason))
-    });
-}
-
-#[test]
-fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is_deleted() {
-    let apps = ["nginx-1", "nginx-2", "nginx-3", "nginx-4"];
-    let scene = Scene::with_apps(&apps, 3, METALLB_CONFIG_MAP, &[]);
-    let services = apps.iter().zip([11, 12, 13, 12]);
-    let services: Vec<_> = services
-        .map(|(name, last_octet)| service_from_pool(name, last_octet))
-        .collect();
-    for service in &services[..3] {
-        scene.expose_service(service);
-        assert_allocated_and_served(&scene, service);
-    }
-    scene.expose_service(&services[3]);
-    let reason = "address is left in pool nginx-ip-range; add addresses, or remove Services";
-    assert_allocation_fails(&scene, "nginx-4", reason);
-    let status = scene.cli_text("status");
-    let line = status.lines().find(|line| line.contains("default/nginx-4"));
-    assert_contains_all(line.unwrap(), &["[no-address", reason]);
-    let listed = scene.cli_json("services");
-    let fourth = find_row(&listed, "name", "default/nginx-4:80");
-    assert_contains_all(&fourth["without_address"].to_string(), &[reason]);
-    assert!(json_rows(&fourth["frontends"]).is_empty(), "{fourth}");
-    let pools = scene.cli_json("pools");
-    let range = find_row(&pools["pools"], "name", "nginx-ip-range");
-    assert!(range["in_use"]["v4"] == 3 && range["free"]["v4"] == 0);
-    // The other Services are unaffected.
-    for service in &services[..3] {
-        assert_allocated_and_served(&scene, service);
-    }
-
-    scene.manifests.remove_service("nginx-2").unwrap();
-    for served in [3, 0, 2] {
-        assert_allocated_and_served(&scene, &services[served]);
-    }
-    // The deleted Service returns, but its former address now belongs to another Service.
-    scene.expose_service(&services[1]);
-    assert_allocation_fails(&scene, "nginx-2", reason);
-    assert_allocated_and_served(&scene, &services[3]);
-}
-
 #[test]
 fn custom_resource_pools_support_automatic_requested_and_shared_addresses() {
     let scene = Scene::with_apps(&["web", "api", "chooser"], 3, RESOURCES, &[]);
