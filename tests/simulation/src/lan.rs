@@ -237,6 +237,11 @@ impl Host {
         });
     }
 
+    /// Replaces the next hop of the default route.
+    pub fn set_gateway(self, gateway: Ipv4Addr) {
+        self.access(|host| host.gateway = Some(gateway));
+    }
+
     /// Gives the loopback interface an address, as a server in mode `direct` needs.
     pub fn add_loopback_address(self, ip: Ipv4Addr) {
         self.access(|host| host.addresses.push(Address::permanent(LOOPBACK, ip.into())));

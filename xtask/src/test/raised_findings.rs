@@ -23,12 +23,16 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     // These depend only on gossip, the configuration and the packets of clients, so the simulation raises them.
     ("configs-differ", "tests/simulation/tests/decisions/routine_changes.rs"),
     ("default-mode-differs", "tests/simulation/tests/decisions/group_changes.rs"),
+    ("dhcp-interface-unused", "tests/simulation/tests/decisions/tenants.rs"),
     ("duplicate-node-name", "tests/simulation/tests/decisions/group_changes.rs"),
     ("elections-differ", "tests/simulation/tests/decisions/agreement.rs"),
+    ("external-ip-taken", "tests/simulation/tests/decisions/tenants.rs"),
     ("floating-check-fails", "tests/simulation/tests/decisions/floating_addresses.rs"),
     ("gossip-key-invalid", "tests/simulation/tests/decisions/group_changes.rs"),
     ("node-lost", "tests/simulation/tests/decisions/suspicion.rs"),
+    ("over-limit", "tests/simulation/tests/decisions/tenants.rs"),
     ("owner-unheard", "tests/simulation/tests/decisions/suspicion.rs"),
+    ("second-address-missing", "tests/simulation/tests/decisions/tenants.rs"),
     // These need a long wait, a heavy load or an old program, so a unit test raises them.
     ("agent-stopped", "lb-userspace/src/peers/members/messages.rs"),
     ("connections-evicted", "lb-userspace/src/diagnosis/flow_table.rs"),

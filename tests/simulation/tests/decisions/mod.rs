@@ -16,6 +16,7 @@ mod routine_changes;
 mod single_node;
 mod support;
 mod suspicion;
+mod tenants;
 
 pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
     [
@@ -34,6 +35,7 @@ pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
         routine_changes::TESTS,
         single_node::TESTS,
         suspicion::TESTS,
+        tenants::TESTS,
     ]
     .concat()
 }

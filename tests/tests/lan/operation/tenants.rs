@@ -1,4 +1,4 @@
-//! Isolation between Services: size limits, many Maglev ports, and external IPs.
+//! A Service's external IPs take no traffic from the pods of other Services.
 
 use std::net::Ipv4Addr;
 
@@ -15,25 +15,20 @@ use crate::support::{
 
 const POD_PORT: u16 = 3000;
 
-/// Writes the Service `aaa/other`, whose ports all lead to the first local pod.
-fn write_other_service(scene: &Scene, annotations: Value, ports: u16, external_ips: &[String]) {
-    let port_list = |number: fn(u16) -> u16| -> Value {
-        (1..=ports)
-            .map(|port| json!({"name": format!("p{port}"), "port": number(port)}))
-            .collect()
-    };
+/// Writes the Service `aaa/other`, whose port 1 leads to the first local pod.
+fn write_other_service(scene: &Scene, external_ips: &[String]) {
     let service = json!({
         "apiVersion": "v1",
         "kind": "Service",
-        "metadata": {"namespace": "aaa", "name": "other", "annotations": annotations},
-        "spec": {"ports": port_list(|port| port), "externalIPs": external_ips},
+        "metadata": {"namespace": "aaa", "name": "other"},
+        "spec": {"ports": [{"name": "p1", "port": 1}], "externalIPs": external_ips},
     });
     let slice = json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {"namespace": "aaa", "name": "other", "labels": {"kubernetes.io/service-name": "other"}},
         "addressType": "IPv4",
-        "ports": port_list(|_| POD_PORT),
+        "ports": [{"name": "p1", "port": POD_PORT}],
         "endpoints": [{"addresses": [scene.first_pod(true).address]}],
     });
     scene
@@ -59,65 +54,13 @@ fn query_through_node(scene: &Scene, address: Ipv4Addr, port: u16) -> String {
 }
 
 #[test]
-fn an_oversized_service_is_refused_alone_and_a_thousand_maglev_ports_fit() {
-    let mut scene = Scene::new();
-    let check = |scene: &Scene| {
-        scene
-            .agent
-            .cli_command(&["status", "--check"])
-            .output()
-            .unwrap()
-    };
-    let ips: Vec<_> = (0..260)
-        .map(|n| format!("10.99.{}.{}", n / 200, n % 200 + 1))
-        .collect();
-    write_other_service(&scene, json!({}), 260, &ips);
-    wait_until("the refusal is reported", || {
-        check(&scene).status.code() == Some(4)
-    });
-    assert_contains_all(
-        &String::from_utf8(check(&scene).stdout).unwrap(),
-        &[
-            "TROUBLE: aaa/other is not served: it has 67600 frontends",
-            "is 8192",
-        ],
-    );
-    scene.restart_agent_with(&[]);
-    let pods = scene.pods_by_locality(true);
-    scene.set_endpoints(&pods);
-    assert_same_pods(&scene.tcp_responders(21_000..21_010), &pods);
-    wait_for_own_finding(&scene.agent, "over-limit", "trouble", "aaa/other");
-    assert_eq!(scene.status()["troubles"][0]["kind"], "over-limit");
-
-    write_other_service(
-        &scene,
-        json!({"naru.dev/algorithm": "maglev"}),
-        1_000,
-        &ips[..1],
-    );
-    wait_until("the smaller Service is admitted", || {
-        check(&scene).status.success()
-    });
-    wait_until_cleared(&scene.agent, "over-limit");
-    let rows = rows_of_other_service(&scene);
-    assert_eq!(
-        rows.iter()
-            .filter(|row| row["algorithm"] == "maglev")
-            .count(),
-        1_000
-    );
-    let responder = query_through_node(&scene, ips[0].parse().unwrap(), 1_000);
-    assert_eq!(responder, scene.first_pod(true).name);
-}
-
-#[test]
 fn an_external_ip_takes_only_its_ports_and_only_in_the_allowed_networks() {
     let mut scene = Scene::new();
     let [backend, victim, ..] = &scene.pods_by_locality(true)[..] else {
         panic!("the node has two pods");
     };
     let ips = [victim.address.to_string(), "203.0.113.7".to_owned()];
-    write_other_service(&scene, json!({}), 1, &ips);
+    write_other_service(&scene, &ips);
     wait_until("the Service is served", || {
         !rows_of_other_service(&scene).is_empty()
     });
@@ -135,6 +78,6 @@ fn an_external_ip_takes_only_its_ports_and_only_in_the_allowed_networks() {
     );
     let finding = wait_for_own_finding(&scene.agent, "service-reduced", "warning", "aaa/other");
     assert_contains_all(string_field(&finding, "cause"), &[&ips[0]]);
-    write_other_service(&scene, json!({}), 1, &ips[1..]);
+    write_other_service(&scene, &ips[1..]);
     wait_until_cleared(&scene.agent, "service-reduced");
 }
