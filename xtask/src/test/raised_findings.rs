@@ -32,6 +32,7 @@ const RAISED_ELSEWHERE: &[(&str, &str)] = &[
     ("node-lost", "tests/simulation/tests/decisions/suspicion.rs"),
     ("over-limit", "tests/simulation/tests/decisions/tenants.rs"),
     ("owner-unheard", "tests/simulation/tests/decisions/suspicion.rs"),
+    ("replies-lost", "tests/simulation/tests/decisions/false_witnesses.rs"),
     ("second-address-missing", "tests/simulation/tests/decisions/tenants.rs"),
     // These need a long wait, a heavy load or an old program, so a unit test raises them.
     ("agent-stopped", "lb-userspace/src/peers/members/messages.rs"),

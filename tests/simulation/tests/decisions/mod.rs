@@ -6,6 +6,7 @@ mod balancing;
 mod endpoint_conditions;
 mod endpoints;
 mod failover;
+mod false_witnesses;
 mod floating_addresses;
 mod group_changes;
 mod links;
@@ -26,6 +27,7 @@ pub(crate) fn list_tests() -> Vec<naru_simulation::Test> {
         endpoint_conditions::TESTS,
         endpoints::TESTS,
         failover::TESTS,
+        false_witnesses::TESTS,
         floating_addresses::TESTS,
         group_changes::TESTS,
         links::TESTS,
