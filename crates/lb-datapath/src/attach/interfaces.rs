@@ -99,6 +99,8 @@ impl Datapath {
     /// Attaches the programs to an interface, or replaces those of a previous agent without losing
     /// a packet. The program for replies is attached first. `mode` is `None` for a layer 3
     /// interface, which gets no XDP program. [`AttachMode::Auto`] tries native XDP on any driver.
+    ///
+    /// It is public for tests and benchmarks. The agent attaches only through [`crate::HostWriter`].
     pub fn attach(
         &mut self,
         interface: &str,

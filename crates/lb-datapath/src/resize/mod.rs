@@ -137,7 +137,7 @@ impl Datapath {
 
     /// Takes over the latest flows of programs that a dead agent has left on replaced flow tables. Call it
     /// before and after replacing those programs.
-    pub(crate) fn copy_flows_of_interrupted_resize(&mut self) -> Result<()> {
+    pub fn copy_flows_of_interrupted_resize(&mut self) -> Result<()> {
         if let Some(copy) = &mut self.map_resize_state.interrupted_flow_copy {
             copy.copy_all_changes(self.services.maps.clock.read_tick()?);
         }

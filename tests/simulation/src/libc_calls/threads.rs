@@ -88,6 +88,19 @@ unsafe fn futex(
         .ok_or(Errno::ETIMEDOUT)
 }
 
+/// Extends the caller's attributes with zeros, as Linux does, because a caller may pass only the fields of its command.
+unsafe fn call_bpf_on_copy(command: bpf_cmd, given: &mut [u8]) -> CallResult {
+    let len = given.len().min(size_of::<bpf_attr>());
+    // SAFETY: any bytes are a valid `bpf_attr`, and the caller guarantees the pointers in them.
+    unsafe {
+        let mut attr: bpf_attr = std::mem::zeroed();
+        std::ptr::copy_nonoverlapping(given.as_ptr(), (&raw mut attr).cast(), len);
+        let result = bpf(command, &mut attr);
+        std::ptr::copy_nonoverlapping((&raw const attr).cast(), given.as_mut_ptr(), len);
+        result
+    }
+}
+
 unsafe fn bpf(command: bpf_cmd, attr: &mut bpf_attr) -> CallResult {
     let host = with_kernel(|kernel| kernel.scheduler.current_host()).unwrap();
     let is_killed = with_kernel(|kernel| {
@@ -163,7 +176,7 @@ replace! {
     fn syscall(real; number: c_long, a: usize, b: usize, c: usize, d: usize, e: usize, f: usize) -> c_long {
         match number {
             libc::SYS_futex => to_c(futex(a as *const _, b as c_int, c as u32, d as *const _)),
-            libc::SYS_bpf => to_c(bpf(std::mem::transmute::<u32, bpf_cmd>(a as u32), &mut *(b as *mut _))),
+            libc::SYS_bpf => to_c(call_bpf_on_copy(std::mem::transmute::<u32, bpf_cmd>(a as u32), borrow_bytes(b as u64, c as u32 as usize))),
             libc::SYS_getrandom => getrandom(a as *mut _, b, 0) as c_long,
             _ => real(number, a, b, c, d, e, f),
         }

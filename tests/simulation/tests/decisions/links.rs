@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use naru_simulation::{Host, Switch, sleep_ms, wait_until};
+use naru_simulation::{Host, StopReason, Switch, sleep_ms, wait_until};
 
 use super::support::{
-    ask_once, format_key_option, has_failed_with, identify, is_served_from, list_other_nodes,
+    ask, ask_once, format_key_option, has_failed_with, identify, is_served_from, list_other_nodes,
     open_answered_connection, query_backends, start_with_options, wait_for, wait_for_own_finding,
 };
 use crate::group::{Group, PORT_ON_NODES, VIP, WEB};
@@ -13,6 +13,7 @@ use crate::group::{Group, PORT_ON_NODES, VIP, WEB};
 crate::list_tests! {
     an_address_leaves_a_host_without_a_carrier_to_its_servers_and_its_connections_are_reset: 1,
     backends_at_the_addresses_of_a_dead_node_get_no_new_connections: 1,
+    a_restart_with_fewer_interfaces_leaves_the_others_and_keeps_its_connections: 1,
 }
 
 /// Creates a pair of hosts that have a second card, and gossip on the first.
@@ -94,4 +95,28 @@ fn backends_at_the_addresses_of_a_dead_node_get_no_new_connections() {
         assert_eq!(ask_once(&group, WEB), Some(identify(survivor)));
         sleep_ms(10);
     }
+}
+
+fn a_restart_with_fewer_interfaces_leaves_the_others_and_keeps_its_connections() {
+    let group = Group::new(1);
+    let (node, server) = (group.nodes[0], group.servers[0]);
+    node.add_card(Switch::add(), identify(node));
+    let config = format!(
+        "services: [{{frontend: '{WEB}', backends: ['{}:80']}}]",
+        server.ip()
+    );
+    node.write_file("config/naru.yaml", &config);
+    let list_attached = || {
+        let attachments = node.status().unwrap().attached_interfaces.into_iter();
+        Vec::from_iter(attachments.map(|attachment| attachment.interface))
+    };
+    start_with_options(node, &["--interface=eth*".to_owned()]);
+    wait_for("the node serves", || ask_once(&group, WEB).is_some());
+    assert_eq!(list_attached(), ["eth0", "eth1"]);
+    let connection = open_answered_connection(&group, WEB);
+
+    node.stop_agent(StopReason::Restart);
+    start_with_options(node, &["--interface=eth0".to_owned()]);
+    assert_eq!(list_attached(), ["eth0"]);
+    assert_eq!(ask(&connection), Some(identify(server)));
 }
