@@ -47,8 +47,6 @@ pub mod watch;
 mod wildcard;
 mod yaml;
 
-pub use self::yaml::{YamlError, parse as parse_yaml};
-
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc, time::Duration};
 
 use lb_model::{CauseAndRemedy, DesiredState, escape_control_characters};

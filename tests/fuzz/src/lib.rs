@@ -82,8 +82,6 @@ included! {
 included! {
     #[path = "../../../crates/lb-linux/src/announce/arp.rs"]
     mod arp;
-    #[path = "../../../crates/lb-source/src/yaml/block.rs"]
-    mod block_yaml;
     #[path = "../../../crates/lb-datapath/src/kernel/btf.rs"]
     mod btf;
     #[path = "../../../crates/lb-linux/src/announce/ndp.rs"]
@@ -147,4 +145,4 @@ pub use neighbours::check_neighbour_frame;
 pub use net::{kernel_answers::check_kernel_answer, nftables::filter_rules::check_filter_rules};
 pub use properties::check_packet;
 pub use router_protocols::{check_bfd_packet, check_bgp_stream, check_dhcp_reply};
-pub use settings::{check_config, check_flags, check_resolver_config, check_yaml};
+pub use settings::{check_config, check_flags, check_resolver_config};

@@ -1,10 +1,9 @@
-//! Checks the parsers of what people write: the configuration file, flags, YAML and `resolv.conf`.
+//! Checks the parsers of what people write: the configuration file, flags and `resolv.conf`.
 
 use lb_common::Algorithm;
 use lb_source::{LoadResult, config, flags::ServiceFlags, text};
-use serde_json::Value;
 
-use crate::{block_yaml, manifests::check_compile, resolver_config::ResolverConfig};
+use crate::{manifests::check_compile, resolver_config::ResolverConfig};
 
 /// Reads `bytes` as a configuration file, and compiles the result.
 pub fn check_config(bytes: &[u8]) {
@@ -29,18 +28,6 @@ fn check_loaded(result: LoadResult) {
     match result {
         Ok(loaded) => check_compile(&loaded.desired),
         Err(rejected) => assert!(!rejected.problems.is_empty()),
-    }
-}
-
-/// Asserts that the fast YAML parser reads a document as the full one does, if it reads it at all.
-pub fn check_yaml(bytes: &[u8]) {
-    for document in String::from_utf8_lossy(bytes).split("\n---") {
-        if let Some(value) = block_yaml::parse_simple_document(document) {
-            assert_eq!(
-                lb_source::parse_yaml::<Value>(document, 1).ok(),
-                Some(value)
-            );
-        }
     }
 }
 

@@ -120,15 +120,6 @@ fn mutated_flags_compile_or_are_rejected_without_panic() {
 }
 
 #[test]
-fn mutated_yaml_is_read_alike_by_both_parsers() {
-    fuzz_with_seeds(
-        naru_fuzz::check_yaml,
-        "../../lb-userspace/tests/golden",
-        300,
-    );
-}
-
-#[test]
 fn mutated_resolver_settings_stay_within_the_limits() {
     fuzz_with_seeds(naru_fuzz::check_resolver_config, "seeds/resolver", 10_000);
 }

@@ -25,7 +25,6 @@ dhcp        any bytes as a DHCP server's reply
 gossip      any bytes as a gossip datagram, a member's state and a datagram of flow replication
 config      any bytes as a configuration file, through to what the maps would hold
 flags       any three lines as --vip, --backend and --health-check
-yaml        any text through the fast YAML parser, which must agree with the full one
 resolver    any text as /etc/resolv.conf
 neighbours  any frame through the agent's parsers of ARP and NDP
 rules       any bytes as a rule of nftables and as a table of iptables-legacy
@@ -75,7 +74,6 @@ enum FuzzTarget {
     Gossip,
     Config,
     Flags,
-    Yaml,
     Resolver,
     Neighbours,
     Rules,
@@ -161,7 +159,6 @@ impl FuzzTarget {
             Self::Gossip => "tests/fuzz/seeds/gossip",
             Self::Config => "tests/fuzz/seeds/config",
             Self::Flags => "tests/fuzz/seeds/flags",
-            Self::Yaml => "lb-userspace/tests/golden",
             Self::Resolver => "tests/fuzz/seeds/resolver",
             Self::Neighbours => "tests/fuzz/seeds/neighbours",
             Self::Rules => "tests/fuzz/seeds/rules",

@@ -1,7 +1,6 @@
 //! Parses YAML, and reports errors with line numbers relative to the file.
 
 mod aliases;
-mod block;
 
 use std::{borrow::Cow, collections::BTreeSet, net::SocketAddrV6};
 
@@ -20,7 +19,7 @@ use crate::{erased::Erased, redact};
 
 /// A YAML syntax or type error, with its position if known.
 #[derive(Debug)]
-pub struct YamlError {
+pub(crate) struct YamlError {
     /// The 1-based line in the file, if the parser reports one.
     pub(crate) line: Option<u64>,
     /// The 1-based column, if the parser reports one.
@@ -43,7 +42,7 @@ impl YamlError {
 /// Parses one YAML document that starts on `first_line` of its file.
 ///
 /// Error messages repeat no value from a document that may hold a password.
-pub fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
+pub(crate) fn parse<T: DeserializeOwned>(text: &str, first_line: u64) -> Result<T, YamlError> {
     let parsed = parse_with_alias_limit(text, first_line, &mut AliasBudget::default());
     parsed.map(|Erased(value)| value)
 }
@@ -195,18 +194,18 @@ fn simplify_error_message(message: String) -> String {
     }
 }
 
-/// Parses a document into an untyped value. Tries the JSON parser or the parser for simple block
-/// style first, because they are several times faster.
+/// Parses a document into an untyped value. Tries the JSON parser first, because it is several times faster.
 pub(crate) fn parse_value(
     text: &str,
     first_line: u64,
     aliases: &mut AliasBudget,
 ) -> Result<Value, YamlError> {
-    let value = match text.trim_start().starts_with('{') {
-        true => serde_json::from_str(text).ok(),
-        false => block::parse_simple_document(text),
-    };
-    value.map_or_else(|| parse_with_alias_limit(text, first_line, aliases), Ok)
+    if text.trim_start().starts_with('{')
+        && let Ok(value) = serde_json::from_str(text)
+    {
+        return Ok(value);
+    }
+    parse_with_alias_limit(text, first_line, aliases)
 }
 
 /// Returns the file line on which each item of a Kubernetes List starts. The document must be
