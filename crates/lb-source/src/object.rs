@@ -43,14 +43,24 @@ pub(crate) trait StoredObject {
     /// Returns the object's address in memory, which tells versions of one object apart.
     fn address(&self) -> usize;
 
+    /// Returns the location of the object's definition.
+    fn origin(&self) -> &SourceLocation;
+
     /// Returns the object's name as it appears in diagnostics about manifests: `Kind namespace/name`.
     /// Cluster-scoped kinds get the namespace `default`.
     fn name_in_diagnostics(&self) -> String;
 }
 
+/// A condition on objects of any kind.
+pub(crate) type ObjectFilter<'a> = &'a dyn Fn(&dyn StoredObject) -> bool;
+
 impl<T: KubeObject> StoredObject for WithOrigin<T> {
     fn address(&self) -> usize {
         std::ptr::from_ref(self).addr()
+    }
+
+    fn origin(&self) -> &SourceLocation {
+        &self.origin
     }
 
     fn name_in_diagnostics(&self) -> String {

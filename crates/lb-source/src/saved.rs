@@ -93,15 +93,15 @@ impl SavedCopies {
         (index.source == self.source).then_some(index.files)
     }
 
-    /// Returns the text of a copy with its hash. Logs a warning if the copy is missing or damaged.
-    pub(crate) fn read_copy(&self, id: &VersionId) -> Option<(String, [u8; 32])> {
-        let verified = fs::read_to_string(self.directory.join(&id.sha256)).and_then(|text| {
-            let hash: [u8; 32] = Sha256::digest(&text).into();
-            match VersionId::new(&id.file, &hash) == *id {
-                true => Ok((text, hash)),
-                false => Err(io::Error::other("its copy is damaged")),
-            }
-        });
+    /// Returns the text of a copy. Logs a warning if the copy is missing or damaged.
+    pub(crate) fn read_copy(&self, id: &VersionId) -> Option<String> {
+        let verified =
+            fs::read_to_string(self.directory.join(&id.sha256)).and_then(
+                |text| match VersionId::new(&id.file, &Sha256::digest(&text)) == *id {
+                    true => Ok(text),
+                    false => Err(io::Error::other("its copy is damaged")),
+                },
+            );
         let warn =
             |error: &_| tracing::warn!("the last valid version of {} is lost: {error}", id.file);
         verified.inspect_err(warn).ok()
@@ -109,8 +109,7 @@ impl SavedCopies {
 
     /// Returns the text that [`Self::save_text`] has saved.
     pub(crate) fn read_text(&self) -> Option<String> {
-        let (text, _) = self.read_copy(&self.read_index()?.first()?.version)?;
-        Some(text)
+        self.read_copy(&self.read_index()?.first()?.version)
     }
 
     /// Saves a source that consists of one text. Returns whether that has succeeded.

@@ -86,8 +86,7 @@ mod tests {
             allocate_only_from_pools: true,
             ..TranslateOptions::default()
         };
-        let outcome =
-            kubernetes::translate(objects.clone(), &options, &mut TranslationCache::default());
+        let outcome = kubernetes::translate(&objects, &options, &mut TranslationCache::default());
         ClusterSnapshot {
             load_result: outcome,
             services: objects.services,

@@ -159,7 +159,7 @@ mod tests {
             ..TranslateOptions::default()
         };
         let (mut cache, now) = (TranslationCache::default(), Timestamp::now());
-        let loaded = kubernetes::translate(objects, &options, &mut cache);
+        let loaded = kubernetes::translate(&objects, &options, &mut cache);
         let (mut desired, plan) = (loaded.unwrap().desired, &cache.gateway_evaluation);
         add_former_addresses(&mut desired, plan, now);
         let ledger = AllocationLedger::default();

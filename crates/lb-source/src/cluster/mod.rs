@@ -1,10 +1,10 @@
 //! The Kubernetes API as a source. Watches Services, EndpointSlices, Nodes and Namespaces, and the
 //! MetalLB and Gateway API resources if their CRDs are installed.
 //!
-//! Watch events update an object store, whose contents are translated in the same way as a manifest
-//! directory. A cluster has many users, so one invalid object must not block the rest: it falls
-//! back to its last valid version or is ignored (see [`store`]). While the API server is
-//! unreachable, the last known state stays applied and a warning is reported.
+//! Watch events update an object store, as the files of a manifest directory do. A cluster has many
+//! users, so one invalid object must not block the rest: it falls back to its last valid version or is
+//! ignored (see [`store`]). While the API server is unreachable, the last known state stays applied and
+//! a warning is reported.
 
 mod decode;
 mod failover;
@@ -34,7 +34,7 @@ use self::{saved::SavedClusterObjects, store::ObjectStore, watches::StoreChange}
 use super::{
     ConfigProblem, LoadResult, LoadedSource, MAX_DEBOUNCE, RejectedSource, SourceUpdate,
     gateway::GatewayEvaluation,
-    kubernetes::{self, TranslateOptions, WithOrigin, all_ptr_eq},
+    kubernetes::{self, TranslateOptions, WithOrigin},
     metallb::types::{IpAddressPool, L2Advertisement},
 };
 
@@ -101,6 +101,12 @@ impl ClusterSnapshot {
             && self.legacy_config_map == other.legacy_config_map
             && self.gateway_evaluation == other.gateway_evaluation
     }
+}
+
+/// Returns whether both lists hold the same `Arc` pointers in the same order.
+fn all_ptr_eq<T>(left: &[Arc<T>], right: &[Arc<T>]) -> bool {
+    let mut pairs = left.iter().zip(right);
+    left.len() == right.len() && pairs.all(|(a, b)| Arc::ptr_eq(a, b))
 }
 
 impl PartialEq for ClusterSnapshot {

@@ -1,5 +1,5 @@
 //! Stores the current and the last valid version of each Kubernetes object, and selects a fallback
-//! for invalid objects.
+//! for invalid objects. The watches of a cluster feed it, or else manifests.
 
 use std::{
     borrow::Cow,
@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use itertools::Itertools;
 use k8s_openapi::{
     api::core::v1::{Endpoints, Namespace, Node, Service},
     apimachinery::pkg::apis::meta::v1::Time,
@@ -36,6 +37,7 @@ use crate::{
         password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
+    object::{KubeObject, ObjectFilter, StoredObject},
 };
 
 mod vanished;
@@ -163,52 +165,58 @@ impl ObjectStore {
         self.last_validation = None;
     }
 
-    /// Replaces the stored objects with objects read from files, and returns warnings about
-    /// duplicate names. Of two duplicates, the one that was already stored wins.
-    pub(crate) fn replace_all(&mut self, objects: &KubernetesObjects) -> Vec<ConfigWarning> {
+    /// Replaces the stored objects by those of manifests, and returns warnings about duplicate names. A missing
+    /// object keeps its last valid version if `should_keep` accepts that.
+    pub(crate) fn replace_all(
+        &mut self,
+        objects: &KubernetesObjects,
+        should_keep: ObjectFilter<'_>,
+    ) -> Vec<ConfigWarning> {
+        // The manifests of several applications may repeat these kinds. As in `naru check`, that is no mistake,
+        // and the last Namespace and the first Secret count.
+        let namespaces = remove_repeated_names(objects.namespaces.iter().rev());
+        let secrets = remove_repeated_names(objects.bgp_password_secrets.iter());
         let mut warnings = Vec::new();
-        self.services.replace_all(&objects.services, &mut warnings);
-        self.endpoints
-            .replace_all(&objects.endpoints, &mut warnings);
-        self.endpoint_slices
-            .replace_all(&objects.slices, &mut warnings);
-        self.nodes.replace_all(&objects.nodes, &mut warnings);
-        self.namespaces
-            .replace_all(&objects.namespaces, &mut warnings);
-        self.pools.replace_all(&objects.pools, &mut warnings);
-        self.l2_advertisements
-            .replace_all(&objects.l2_advertisements, &mut warnings);
-        self.bgp_peers
-            .replace_all(&objects.bgp_peers, &mut warnings);
-        self.bgp_advertisements
-            .replace_all(&objects.bgp_advertisements, &mut warnings);
-        self.communities
-            .replace_all(&objects.communities, &mut warnings);
-        self.bfd_profiles
-            .replace_all(&objects.bfd_profiles, &mut warnings);
-        self.bgp_password_secrets
-            .replace_all(&objects.bgp_password_secrets, &mut warnings);
-        self.legacy_metallb_configs
-            .replace_all(&objects.legacy_metallb_configs, &mut warnings);
-        self.gateway_classes
-            .replace_all(&objects.gateway_classes, &mut warnings);
-        self.gateways.replace_all(&objects.gateways, &mut warnings);
-        self.tcp_routes
-            .replace_all(&objects.tcp_routes, &mut warnings);
-        self.udp_routes
-            .replace_all(&objects.udp_routes, &mut warnings);
-        self.reference_grants
-            .replace_all(&objects.reference_grants, &mut warnings);
+        macro_rules! replace_tables {
+            ($($table:ident: $objects:expr,)*) => {
+                $(self.$table.replace_all($objects, should_keep, &mut warnings);)*
+            };
+        }
+        replace_tables! {
+            services: &objects.services,
+            endpoints: &objects.endpoints,
+            endpoint_slices: &objects.slices,
+            nodes: &objects.nodes,
+            namespaces: &namespaces,
+            pools: &objects.pools,
+            l2_advertisements: &objects.l2_advertisements,
+            bgp_peers: &objects.bgp_peers,
+            bgp_advertisements: &objects.bgp_advertisements,
+            communities: &objects.communities,
+            bfd_profiles: &objects.bfd_profiles,
+            bgp_password_secrets: &secrets,
+            legacy_metallb_configs: &objects.legacy_metallb_configs,
+            gateway_classes: &objects.gateway_classes,
+            gateways: &objects.gateways,
+            tcp_routes: &objects.tcp_routes,
+            udp_routes: &objects.udp_routes,
+            reference_grants: &objects.reference_grants,
+        }
         warnings
     }
 
-    /// Returns the objects in use: the valid ones, and for each invalid one its last valid version
-    /// or a copy without the invalid fields, if there is one.
-    pub(crate) fn valid_objects_and_fallbacks(&self) -> KubernetesObjects {
-        let validation = self.last_validation.as_ref();
-        validation.map_or_else(KubernetesObjects::default, |last| {
-            self.objects_with_fallbacks(&last.invalid_object_fallbacks)
-        })
+    /// Returns whether the store has no object of any kind.
+    pub(crate) fn is_empty(&self) -> bool {
+        let mut is_empty = true;
+        for_each_table!(self, table => is_empty &= table.current_objects().next().is_none());
+        is_empty
+    }
+
+    /// Returns the [`StoredObject::address`] of the last valid version of each object that has one.
+    pub(crate) fn list_last_valid_addresses(&self) -> Vec<usize> {
+        let mut addresses = Vec::new();
+        for_each_table!(self, table => addresses.extend(table.list_last_valid_versions().map(|version| version.address())));
+        addresses
     }
 
     /// Returns the vanished objects, and the versions that the last translation has used in place of invalid ones.
@@ -260,7 +268,7 @@ impl ObjectStore {
         let mut has_conflicts = false;
         loop {
             let effective = self.objects_with_fallbacks(&fallbacks);
-            let rejected = match kubernetes::translate(effective, &self.options, cache) {
+            let rejected = match kubernetes::translate(&effective, &self.options, cache) {
                 Ok(loaded) => {
                     let validation = ObjectValidationResult {
                         invalid_object_fallbacks: fallbacks,
@@ -585,6 +593,13 @@ impl ObjectStore {
         });
         warnings.collect()
     }
+}
+
+fn remove_repeated_names<'a, T: KubeObject + 'a>(
+    objects: impl Iterator<Item = &'a Arc<WithOrigin<T>>>,
+) -> Vec<Arc<WithOrigin<T>>> {
+    let unique = objects.unique_by(|object| object.object.key());
+    unique.cloned().collect()
 }
 
 /// Groups kinds by their watch error, and joins the names in each group with commas.

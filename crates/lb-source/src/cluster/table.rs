@@ -16,7 +16,7 @@ use super::kube_error::{format_kube_error, format_status};
 use crate::{
     ConfigWarning, SourceLocation,
     kubernetes::ChangedObjects,
-    object::{KubeObject, ObjectKey, WithOrigin},
+    object::{KubeObject, ObjectFilter, ObjectKey, WithOrigin},
 };
 
 /// Objects as JSON, by `Kind namespace/name`.
@@ -45,7 +45,7 @@ pub(super) struct ObjectTable<T> {
     changed_keys: Option<BTreeSet<ObjectKey>>,
     /// Whether objects stay in use after they were deleted together with their CustomResourceDefinition.
     pub(super) outlives_definition: bool,
-    /// The current objects, as the API server reports them, and the vanished ones.
+    /// The current objects, as the API server or the manifests have them, and the vanished ones.
     objects: BTreeMap<ObjectKey, Arc<WithOrigin<T>>>,
     /// The keys of those `objects` that were deleted together with their CustomResourceDefinition.
     vanished: BTreeSet<ObjectKey>,
@@ -119,37 +119,84 @@ impl<T: KubeObject> ObjectTable<T> {
         T::kind_name()
     }
 
-    /// Replaces all objects, and warns about duplicate names. Of two duplicates, the one that was
-    /// already stored wins, or else the first.
+    /// Replaces the objects by those of manifests, and records only the differences as changes. A missing object
+    /// keeps its last valid version if `should_keep` accepts that.
+    ///
+    /// Adds a warning for each duplicate name. Of two duplicates, the one at the place of the stored object wins, or
+    /// else the first.
     pub(super) fn replace_all(
         &mut self,
         objects: &[Arc<WithOrigin<T>>],
+        should_keep: ObjectFilter<'_>,
         warnings: &mut Vec<ConfigWarning>,
     ) {
-        let _ = self.apply_event(Ok(Event::Init));
-        for object in objects {
-            let key = object.object.key();
-            let Some(first) = self.objects_of_list_request_in_progress.get_mut(&key) else {
-                self.objects_of_list_request_in_progress
-                    .insert(key, Arc::clone(object));
-                continue;
-            };
-            let mut duplicate = Arc::clone(object);
-            let stored = self.objects.get(&key);
-            if stored.is_some_and(|stored| stored.origin == object.origin) {
-                std::mem::swap(first, &mut duplicate);
+        // An object stays at its address until its file is parsed again, so most objects need no key.
+        let stored = self.objects.iter();
+        let mut unlisted: HashMap<_, _> = stored
+            .map(|(key, object)| (Arc::as_ptr(object), key))
+            .collect();
+        let mut added: Vec<_> = objects
+            .iter()
+            .filter(|object| unlisted.remove(&Arc::as_ptr(object)).is_none())
+            .map(|object| (object.object.key(), object))
+            .collect();
+        let mut missing: BTreeSet<ObjectKey> = unlisted.into_values().cloned().collect();
+        added.sort_by_cached_key(|(key, object)| {
+            let stored = self.objects.get(key);
+            stored.is_none_or(|stored| stored.origin != object.origin)
+        });
+        for (key, object) in added {
+            match self.objects.get(&key) {
+                Some(first) if !missing.remove(&key) => {
+                    warnings.push(warn_of_duplicate(&key, first, object));
+                }
+                _ => self.insert_object(key, Arc::clone(object)),
             }
-            let diagnosis = CauseAndRemedy::new(
-                format!("it is already defined at {}", first.origin),
-                "remove or rename one of the two; until then it is ignored",
-            );
-            warnings.push(ConfigWarning::new_rejection(
-                duplicate.origin.clone(),
-                format_kind_and_name::<T>(&key),
-                diagnosis,
-            ));
         }
-        let _ = self.apply_event(Ok(Event::InitDone));
+        for key in missing {
+            self.remove_or_revert_object(key, should_keep);
+        }
+    }
+
+    /// Reverts an object to its last valid version if `should_keep` accepts that, and otherwise removes it.
+    fn remove_or_revert_object(&mut self, key: ObjectKey, should_keep: ObjectFilter<'_>) {
+        let Some(current) = self.objects.get(&key) else {
+            return;
+        };
+        // An object that was never valid may be in use without its invalid fields.
+        let version = self.last_valid_version(&key, current).unwrap_or(current);
+        if !should_keep(&**version) {
+            self.remove_object(key);
+        } else if !Arc::ptr_eq(version, current) {
+            self.insert_object(key, Arc::clone(version));
+        }
+    }
+
+    fn insert_object(&mut self, key: ObjectKey, object: Arc<WithOrigin<T>>) {
+        self.record_change(&key);
+        self.vanished.remove(&key);
+        let before = self.objects.insert(key.clone(), object);
+        self.last_valid_versions.entry(key).or_insert(before);
+    }
+
+    /// Removes an object, and returns whether it has existed.
+    fn remove_object(&mut self, key: ObjectKey) -> bool {
+        self.vanished.remove(&key);
+        let before = self.objects.remove(&key);
+        let existed = before.is_some();
+        if existed {
+            self.record_change(&key);
+        }
+        match self.last_valid_versions.entry(key) {
+            Entry::Vacant(entry) => {
+                entry.insert(before);
+            }
+            Entry::Occupied(entry) if entry.get().is_none() => {
+                entry.remove();
+            }
+            Entry::Occupied(_) => {}
+        }
+        existed
     }
 
     /// Applies a watch event whose object may be undecodable. Such an object keeps its previous
@@ -251,30 +298,10 @@ impl<T: KubeObject> ObjectTable<T> {
                 if stored.is_some_and(|stored| (self.are_versions_equivalent)(stored, &object)) {
                     return false;
                 }
-                self.record_change(&name);
-                self.vanished.remove(&name);
-                let before = self.objects.insert(name.clone(), object);
-                self.last_valid_versions.entry(name).or_insert(before);
+                self.insert_object(name, object);
                 return true;
             }
-            Ok(Event::Delete((name, _))) => {
-                self.vanished.remove(&name);
-                let before = self.objects.remove(&name);
-                let existed = before.is_some();
-                if existed {
-                    self.record_change(&name);
-                }
-                match self.last_valid_versions.entry(name) {
-                    Entry::Vacant(entry) => {
-                        entry.insert(before);
-                    }
-                    Entry::Occupied(entry) if entry.get().is_none() => {
-                        entry.remove();
-                    }
-                    Entry::Occupied(_) => {}
-                }
-                return existed;
-            }
+            Ok(Event::Delete((name, _))) => return self.remove_object(name),
             // An optional kind is unavailable. If its CRD was removed, its objects were deleted
             // first.
             Err(error)
@@ -325,10 +352,10 @@ impl<T: KubeObject> ObjectTable<T> {
 
     /// Removes the object named by `label` (`Kind namespace/name`), if it has vanished.
     pub(super) fn forget_vanished(&mut self, label: &str) {
-        if let Some((key, object)) = self.find_by_display_name(label)
+        if let Some((key, _)) = self.find_by_display_name(label)
             && self.vanished.contains(key)
         {
-            self.apply_event(Ok(Event::Delete((key.clone(), Arc::clone(object)))));
+            self.remove_object(key.clone());
         }
     }
 
@@ -439,6 +466,14 @@ impl<T: KubeObject> ObjectTable<T> {
         }
     }
 
+    /// Returns the last valid version of each object that has one.
+    pub(super) fn list_last_valid_versions(&self) -> impl Iterator<Item = &Arc<WithOrigin<T>>> {
+        let objects = self.objects.iter();
+        let unchanged = objects.filter(|(key, _)| !self.last_valid_versions.contains_key(key));
+        let earlier = self.last_valid_versions.values().flatten();
+        unchanged.map(|(_, object)| object).chain(earlier)
+    }
+
     /// Records, after a successful validation, the last valid version of each object. This is the
     /// object's current version, unless `fallbacks` lists the object as invalid.
     pub(super) fn record_valid_versions(&mut self, fallbacks: &FallbacksByObjectName) {
@@ -538,6 +573,22 @@ impl<T: KubeObject + Serialize + DeserializeOwned> ObjectTable<T> {
 /// Returns the kind and name that identify an object in messages, such as `Service default/web`.
 pub(super) fn format_kind_and_name<T: KubeObject>(key: &ObjectKey) -> String {
     format!("{} {key}", T::kind_name())
+}
+
+fn warn_of_duplicate<T: KubeObject>(
+    key: &ObjectKey,
+    first: &WithOrigin<T>,
+    duplicate: &WithOrigin<T>,
+) -> ConfigWarning {
+    let diagnosis = CauseAndRemedy::new(
+        format!("it is already defined at {}", first.origin),
+        "remove or rename one of the two; until then it is ignored",
+    );
+    ConfigWarning::new_rejection(
+        duplicate.origin.clone(),
+        format_kind_and_name::<T>(key),
+        diagnosis,
+    )
 }
 
 pub(super) fn has_status_code(error: &watcher::Error, codes: &[u16]) -> bool {

@@ -7,7 +7,10 @@ use super::{plan::json_array_items, *};
 use crate::{
     LoadedSource,
     cases::parse_test_case_table,
-    kubernetes::{KubernetesObjects, TranslateOptions, TranslationCache, translate},
+    cluster::store::ObjectStore,
+    kubernetes::{
+        ChangedObjects, Changes, KubernetesObjects, TranslateOptions, TranslationCache, translate,
+    },
     manifest,
 };
 
@@ -32,7 +35,7 @@ fn translate_with_status(
     second: i64,
 ) -> (LoadedSource, BTreeMap<String, Value>) {
     let mut cache = TranslationCache::default();
-    let loaded = translate(objects.clone(), &TranslateOptions::default(), &mut cache).unwrap();
+    let loaded = translate(objects, &TranslateOptions::default(), &mut cache).unwrap();
     let assigned = GatewayAddressAllocation {
         addresses: [[192, 168, 56, 11].into()].into(),
         ..GatewayAddressAllocation::default()
@@ -170,20 +173,31 @@ fn incremental_listener_updates_match_a_full_translation() {
             ..TranslateOptions::default()
         };
         let (mut objects, mut cache) = (parse_objects(VALID_MANIFEST), TranslationCache::default());
-        translate(objects.clone(), &options, &mut cache).unwrap();
-        objects.slices =
-            parse_edited_manifest("[10.244.1.3]", "[10.244.1.3], conditions: {ready: false}")
-                .slices;
+        translate(&objects, &options, &mut cache).unwrap();
+        let edited =
+            parse_edited_manifest("[10.244.1.3]", "[10.244.1.3], conditions: {ready: false}");
+        let changes = Changes {
+            services: ChangedObjects {
+                removed: Vec::new(),
+                added: Vec::new(),
+            },
+            slices: ChangedObjects {
+                removed: std::mem::replace(&mut objects.slices, edited.slices.clone()),
+                added: edited.slices,
+            },
+            nodes: None,
+            gateway_objects: None,
+        };
         let incremental = cache
-            .translate_incrementally(objects.clone(), &options)
+            .translate_changes(changes, &options)
             .expect("incremental translation");
         assert_eq!(tcp_listener_weights(&incremental), "[3, 1]");
         assert_eq!(
             Ok(incremental),
-            translate(objects.clone(), &options, &mut TranslationCache::default())
+            translate(&objects, &options, &mut TranslationCache::default())
         );
         objects.slices = parse_edited_manifest("10.244.1.3", "127.0.0.1").slices;
-        assert!(translate(objects, &options, &mut cache).is_err());
+        assert!(translate(&objects, &options, &mut cache).is_err());
     }
 }
 
@@ -193,10 +207,12 @@ fn a_route_follows_the_deletion_and_the_creation_of_its_service() {
     let complete = parse_objects(VALID_MANIFEST);
     let mut without_services = complete.clone();
     without_services.services.clear();
+    let mut store = ObjectStore::new(options.clone());
     for objects in [complete.clone(), without_services, complete] {
+        store.replace_all(&objects, &|_| false);
         assert_eq!(
-            translate(objects.clone(), &options, &mut cache),
-            translate(objects, &options, &mut TranslationCache::default())
+            store.translate(&mut cache),
+            translate(&objects, &options, &mut TranslationCache::default())
         );
     }
 }

@@ -11,7 +11,7 @@ use std::{
 use lb_model::{DesiredState, LoadBalancerName, ServiceName};
 
 use super::{
-    KubernetesObjects, ObjectKey, TranslateOptions, annotations,
+    ObjectKey, TranslateOptions, annotations,
     endpoints::SlicesByService,
     exclusive_frontends::ExclusiveFrontendOwners,
     external_ips::ExternalIpOwners,
@@ -36,9 +36,6 @@ pub struct TranslationCache {
     pub(super) metallb_config: MetalLbConfig,
     /// The output of the last translation, if it was successful.
     pub(super) last_output: Option<LoadedSource>,
-    /// The Kubernetes objects from which the last successful translation was made. `None` if the caller
-    /// passed only the changed objects.
-    pub(super) last_input: Option<Arc<KubernetesObjects>>,
     pub(super) node_diagnostics: Diagnostics,
     /// The objects of the Gateway API as of their last translation.
     pub(super) gateway_objects: GatewayObjects,

@@ -12,8 +12,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use lb_model::{DesiredState, LoadBalancerName};
 
 use super::{
-    CompactEndpointSlice, KubernetesObjects, ObjectKey, TranslateOptions, TranslationCache,
-    WithOrigin,
+    CompactEndpointSlice, ObjectKey, TranslateOptions, TranslationCache, WithOrigin,
     endpoints::warn_of_slice_without_service,
     index_by_key,
     input::{CachedServiceTranslation, GatewayObjects, ServiceTranslationInputs},
@@ -50,19 +49,6 @@ struct AffectedService {
 }
 
 impl TranslationCache {
-    /// Retranslates only the Services whose objects differ from those of the last translation. Returns
-    /// `None` if a full translation is required.
-    pub(crate) fn translate_incrementally(
-        &mut self,
-        objects: impl Into<Arc<KubernetesObjects>>,
-        options: &TranslateOptions,
-    ) -> Option<LoadedSource> {
-        let (before, objects) = (self.last_input.take()?, objects.into());
-        let loaded = self.translate_changes(Changes::between(&before, &objects)?, options)?;
-        self.last_input = Some(objects);
-        Some(loaded)
-    }
-
     /// Applies changes to the cached result, and returns it. Returns `None` if a full translation is
     /// required.
     pub(crate) fn translate_changes(
@@ -71,7 +57,6 @@ impl TranslationCache {
         options: &TranslateOptions,
     ) -> Option<LoadedSource> {
         let (services, slices) = (&changes.services, &changes.slices);
-        self.last_input = None;
         let LoadedSource {
             mut desired,
             mut warnings,
@@ -96,10 +81,7 @@ impl TranslationCache {
             affected.get_mut(&service.object.key())?.service = None;
         }
         for (key, service) in index_by_key(&services.added, &mut diagnostics) {
-            let duplicate = affected.get_mut(&key)?.service.replace(Arc::clone(service));
-            if duplicate.is_some() {
-                return None;
-            }
+            affected.get_mut(&key)?.service = Some(Arc::clone(service));
         }
         for slice in index_by_key(&slices.added, &mut diagnostics).into_values() {
             let service = affected.get_mut(slice.object.service.as_ref()?)?;
@@ -275,103 +257,8 @@ fn differ_only_in_endpoints(versions: [Option<&CachedServiceTranslation>; 2]) ->
 // === impl ChangedObjects ===
 
 impl<T> ChangedObjects<T> {
-    /// Compares two lists by pointer. All objects between the first and the last difference count as changed.
-    fn between_lists(old: &[Arc<WithOrigin<T>>], new: &[Arc<WithOrigin<T>>]) -> Self {
-        let (removed, added) = trim_common_prefix_and_suffix(old, new);
-        Self {
-            removed: removed.to_vec(),
-            added: added.to_vec(),
-        }
-    }
-
     fn iter(&self) -> impl Iterator<Item = &T> {
         let versions = self.removed.iter().chain(&self.added);
         versions.map(|version| &version.object)
     }
 }
-
-impl ChangedObjects<CompactEndpointSlice> {
-    /// Returns whether an added EndpointSlice has the name of one in `previous` that remains.
-    fn adds_duplicate_to(&self, previous: &[Arc<WithOrigin<CompactEndpointSlice>>]) -> bool {
-        let mut new_keys: BTreeSet<_> = self.added.iter().map(|slice| &slice.object.key).collect();
-        for slice in &self.removed {
-            new_keys.remove(&slice.object.key);
-        }
-        !new_keys.is_empty()
-            && previous
-                .iter()
-                .any(|slice| new_keys.contains(&slice.object.key))
-    }
-}
-
-// === impl Changes ===
-
-impl Changes {
-    /// Compares two sets of objects by pointer. Returns `None` if they need a full translation.
-    fn between(older: &KubernetesObjects, newer: &KubernetesObjects) -> Option<Self> {
-        let KubernetesObjects {
-            services,
-            endpoints,
-            slices,
-            nodes,
-            namespaces,
-            pools,
-            l2_advertisements,
-            bgp_peers,
-            bgp_advertisements,
-            communities,
-            bfd_profiles,
-            bgp_password_secrets: credentials,
-            legacy_metallb_configs: legacy_configs,
-            gateway_classes,
-            gateways,
-            tcp_routes,
-            udp_routes,
-            reference_grants,
-        } = older;
-        let are_other_kinds_unchanged = all_ptr_eq(endpoints, &newer.endpoints)
-            && all_ptr_eq(namespaces, &newer.namespaces)
-            && all_ptr_eq(pools, &newer.pools)
-            && all_ptr_eq(l2_advertisements, &newer.l2_advertisements)
-            && all_ptr_eq(bgp_peers, &newer.bgp_peers)
-            && all_ptr_eq(bgp_advertisements, &newer.bgp_advertisements)
-            && all_ptr_eq(communities, &newer.communities)
-            && all_ptr_eq(bfd_profiles, &newer.bfd_profiles)
-            && all_ptr_eq(credentials, &newer.bgp_password_secrets)
-            && all_ptr_eq(legacy_configs, &newer.legacy_metallb_configs);
-        let are_gateways_unchanged = all_ptr_eq(gateway_classes, &newer.gateway_classes)
-            && all_ptr_eq(gateways, &newer.gateways)
-            && all_ptr_eq(tcp_routes, &newer.tcp_routes)
-            && all_ptr_eq(udp_routes, &newer.udp_routes)
-            && all_ptr_eq(reference_grants, &newer.reference_grants);
-        let changes = Self {
-            services: ChangedObjects::between_lists(services, &newer.services),
-            slices: ChangedObjects::between_lists(slices, &newer.slices),
-            nodes: (!all_ptr_eq(nodes, &newer.nodes)).then(|| newer.nodes.clone()),
-            gateway_objects: (!are_gateways_unchanged).then(|| GatewayObjects::select_from(newer)),
-        };
-        (are_other_kinds_unchanged && !changes.slices.adds_duplicate_to(slices)).then_some(changes)
-    }
-}
-
-/// Returns whether both lists hold the same `Arc` pointers in the same order.
-pub(crate) fn all_ptr_eq<T>(left: &[Arc<T>], right: &[Arc<T>]) -> bool {
-    let mut pairs = left.iter().zip(right);
-    left.len() == right.len() && pairs.all(|(a, b)| Arc::ptr_eq(a, b))
-}
-
-/// Removes the common prefix and suffix from both lists, comparing by pointer.
-fn trim_common_prefix_and_suffix<'a, T>(
-    left: &'a [Arc<T>],
-    right: &'a [Arc<T>],
-) -> (&'a [Arc<T>], &'a [Arc<T>]) {
-    let is_same = |(a, b): &(&Arc<T>, &Arc<T>)| Arc::ptr_eq(a, b);
-    let prefix = left.iter().zip(right).take_while(is_same).count();
-    let (left, right) = (&left[prefix..], &right[prefix..]);
-    let pairs = left.iter().rev().zip(right.iter().rev());
-    let suffix = pairs.take_while(is_same).count();
-    (&left[..left.len() - suffix], &right[..right.len() - suffix])
-}
-
-#[cfg(test)]
-mod tests;

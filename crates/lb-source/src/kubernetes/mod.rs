@@ -32,14 +32,14 @@ pub use self::address_request::load_balancer_ingress;
 use self::input::CachedServiceTranslation;
 pub(super) use self::{
     address_request::is_annotation_value_validated,
-    incremental::{ChangedObjects, Changes, all_ptr_eq, list_affected_services},
+    incremental::{ChangedObjects, Changes, list_affected_services},
     input::GatewayObjects,
     nodes::are_node_versions_equivalent,
     policies::has_valid_source_ranges,
 };
 pub use self::{annotations::ANNOTATIONS, cache::TranslationCache, slice::CompactEndpointSlice};
 use super::{
-    Diagnostics, LoadResult, SourceLocation,
+    Diagnostics, LoadResult,
     gateway::types::{Gateway, GatewayClass, ReferenceGrant, TcpRoute, UdpRoute},
     metallb::{
         self,
@@ -48,7 +48,7 @@ use super::{
         password_secret::PasswordSecret,
         types::{IpAddressPool, L2Advertisement},
     },
-    object::{KubeObject, ObjectKey, StoredObject, is_valid_kubernetes_name},
+    object::{KubeObject, ObjectFilter, ObjectKey, StoredObject, is_valid_kubernetes_name},
 };
 pub use crate::object::WithOrigin;
 
@@ -127,30 +127,7 @@ impl KubernetesObjects {
     pub fn concat<'a>(sources: impl Iterator<Item = &'a Self>) -> Self {
         let mut all = Self::default();
         for source in sources {
-            all.services.extend_from_slice(&source.services);
-            all.endpoints.extend_from_slice(&source.endpoints);
-            all.slices.extend_from_slice(&source.slices);
-            all.nodes.extend_from_slice(&source.nodes);
-            all.namespaces.extend_from_slice(&source.namespaces);
-            all.pools.extend_from_slice(&source.pools);
-            all.l2_advertisements
-                .extend_from_slice(&source.l2_advertisements);
-            all.bgp_peers.extend_from_slice(&source.bgp_peers);
-            all.bgp_advertisements
-                .extend_from_slice(&source.bgp_advertisements);
-            all.communities.extend_from_slice(&source.communities);
-            all.bfd_profiles.extend_from_slice(&source.bfd_profiles);
-            all.bgp_password_secrets
-                .extend_from_slice(&source.bgp_password_secrets);
-            all.legacy_metallb_configs
-                .extend_from_slice(&source.legacy_metallb_configs);
-            all.gateway_classes
-                .extend_from_slice(&source.gateway_classes);
-            all.gateways.extend_from_slice(&source.gateways);
-            all.tcp_routes.extend_from_slice(&source.tcp_routes);
-            all.udp_routes.extend_from_slice(&source.udp_routes);
-            all.reference_grants
-                .extend_from_slice(&source.reference_grants);
+            all.add_selected(source, &|_| true);
         }
         all
     }
@@ -182,101 +159,31 @@ impl KubernetesObjects {
             .chain(as_dyn_stored_objects(&self.reference_grants))
     }
 
-    /// Copies back the objects of `previous` that are missing from `self`, if `filter` accepts
-    /// their source location and name (`Kind namespace/name`). Returns whether any object was
-    /// restored.
-    pub(crate) fn restore_missing_objects_from(
-        &mut self,
-        previous: &Self,
-        filter: &dyn Fn(&SourceLocation, &str) -> bool,
-    ) -> bool {
-        fn restore_missing_objects_of_kind<T: KubeObject>(
-            current: &mut Vec<Arc<WithOrigin<T>>>,
-            previous: &[Arc<WithOrigin<T>>],
-            filter: &dyn Fn(&SourceLocation, &str) -> bool,
-        ) -> bool {
-            let present: HashSet<ObjectKey> =
-                current.iter().map(|sourced| sourced.object.key()).collect();
-            let before = current.len();
-            current.extend(previous.iter().filter_map(|old| {
-                let missing = !present.contains(&old.object.key());
-                let restores = missing && filter(&old.origin, &old.name_in_diagnostics());
-                restores.then(|| Arc::clone(old))
-            }));
-            current.len() > before
+    /// Adds the objects of `other` that `is_selected` accepts.
+    pub(crate) fn add_selected(&mut self, other: &Self, is_selected: ObjectFilter<'_>) {
+        macro_rules! add_kinds {
+            ($($kind:ident)*) => {
+                let Self { $($kind,)* } = other;
+                $(self.$kind.extend($kind.iter().filter(|object| is_selected(&***object)).cloned());)*
+            };
         }
-        restore_missing_objects_of_kind(&mut self.services, &previous.services, filter)
-            | restore_missing_objects_of_kind(&mut self.endpoints, &previous.endpoints, filter)
-            | restore_missing_objects_of_kind(&mut self.slices, &previous.slices, filter)
-            | restore_missing_objects_of_kind(&mut self.nodes, &previous.nodes, filter)
-            | restore_missing_objects_of_kind(&mut self.namespaces, &previous.namespaces, filter)
-            | restore_missing_objects_of_kind(&mut self.pools, &previous.pools, filter)
-            | restore_missing_objects_of_kind(
-                &mut self.l2_advertisements,
-                &previous.l2_advertisements,
-                filter,
-            )
-            | restore_missing_objects_of_kind(&mut self.bgp_peers, &previous.bgp_peers, filter)
-            | restore_missing_objects_of_kind(
-                &mut self.bgp_advertisements,
-                &previous.bgp_advertisements,
-                filter,
-            )
-            | restore_missing_objects_of_kind(&mut self.communities, &previous.communities, filter)
-            | restore_missing_objects_of_kind(
-                &mut self.bfd_profiles,
-                &previous.bfd_profiles,
-                filter,
-            )
-            | restore_missing_objects_of_kind(
-                &mut self.bgp_password_secrets,
-                &previous.bgp_password_secrets,
-                filter,
-            )
-            | restore_missing_objects_of_kind(
-                &mut self.legacy_metallb_configs,
-                &previous.legacy_metallb_configs,
-                filter,
-            )
-            | restore_missing_objects_of_kind(
-                &mut self.gateway_classes,
-                &previous.gateway_classes,
-                filter,
-            )
-            | restore_missing_objects_of_kind(&mut self.gateways, &previous.gateways, filter)
-            | restore_missing_objects_of_kind(&mut self.tcp_routes, &previous.tcp_routes, filter)
-            | restore_missing_objects_of_kind(&mut self.udp_routes, &previous.udp_routes, filter)
-            | restore_missing_objects_of_kind(
-                &mut self.reference_grants,
-                &previous.reference_grants,
-                filter,
-            )
+        add_kinds!(
+            services endpoints slices nodes namespaces pools l2_advertisements bgp_peers bgp_advertisements communities
+            bfd_profiles bgp_password_secrets legacy_metallb_configs gateway_classes gateways tcp_routes udp_routes reference_grants
+        );
     }
 
     /// Returns whether any object of `previous` is missing from `self`.
     pub(crate) fn is_missing_any_object_of(&self, previous: &Self) -> bool {
-        self.clone()
-            .restore_missing_objects_from(previous, &|_, _| true)
+        let names: HashSet<_> = self.iter().map(StoredObject::name_in_diagnostics).collect();
+        let mut objects = previous.iter();
+        objects.any(|object| !names.contains(&object.name_in_diagnostics()))
     }
 }
 
 /// Translates the objects into the desired state. `cache` holds the previous results, so that
 /// unchanged Services are not translated again. It must have been built with the same `options`.
 pub fn translate(
-    objects: impl Into<Arc<KubernetesObjects>>,
-    options: &TranslateOptions,
-    cache: &mut TranslationCache,
-) -> LoadResult {
-    let objects = objects.into();
-    if let Some(loaded) = cache.translate_incrementally(Arc::clone(&objects), options) {
-        return Ok(loaded);
-    }
-    let loaded = translate_all(&objects, options, cache)?;
-    (cache.last_input, cache.last_output) = (Some(objects), Some(loaded.clone()));
-    Ok(loaded)
-}
-
-fn translate_all(
     objects: &KubernetesObjects,
     options: &TranslateOptions,
     cache: &mut TranslationCache,
@@ -375,6 +282,7 @@ fn translate_all(
     })?;
     cache.external_ip_owners = external_ip_owners;
     cache.metallb_config = metallb_config;
+    cache.last_output = Some(loaded.clone());
     Ok(loaded)
 }
 

@@ -1,4 +1,5 @@
-//! Reloads a manifest directory incrementally, reading only the files that have changed.
+//! Reloads a manifest directory incrementally, reading only the files that have changed, and feeds their objects
+//! into the object store.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,18 +11,20 @@ use std::{
 };
 
 use itertools::Itertools;
+use lb_model::CauseAndRemedy;
 use rayon::iter::{IntoParallelIterator, ParallelIterator};
 use sha2::{Digest, Sha256};
 
 use super::{
-    display_name, is_manifest_name, kubernetes,
-    last_valid::LastValidObjects,
-    parse_objects, report_unreadable_directory, report_unreadable_file,
-    saved::{FileContents, ManifestSaveQueue},
+    display_name, is_manifest_name, kubernetes, report_unreadable_directory,
+    report_unreadable_file,
+    saved::{FileVersion, SavedManifests},
     translate_objects, warn_no_manifests,
 };
 use crate::{
-    Diagnostics, LoadResult, lease::is_open_for_writing, stamp::FileStat, text::read_text_file,
+    ConfigProblem, ConfigWarning, Diagnostics, LoadResult, RejectedSource, SourceLocation,
+    cluster::store::ObjectStore, lease::is_open_for_writing, object::StoredObject,
+    saved::VersionId, stamp::FileStat, text::read_text_file,
 };
 
 /// Grace period before objects that disappeared from a file, or with their file, are removed. A
@@ -50,10 +53,10 @@ pub(crate) struct ManifestDirectory {
     /// disappeared from it are kept.
     partial_write_deadlines: BTreeMap<OsString, Instant>,
     cache: kubernetes::TranslationCache,
-    last_valid_objects: LastValidObjects,
+    store: ObjectStore,
     /// Saves the last valid version of each object in the state directory, for use after a restart. `None`
     /// if there is no state directory.
-    save_queue: Option<ManifestSaveQueue>,
+    saved: Option<SavedManifests>,
     /// Whether the last valid object versions that were saved before the agent restarted have been read
     /// from the state directory. That happens after the first successful scan of the manifests.
     has_loaded_objects_from_state_dir: bool,
@@ -82,15 +85,7 @@ struct CachedFile {
     /// Whether the file was read so soon after a write that a later write could have the same
     /// timestamps.
     read_within_timestamp_resolution: bool,
-    content_hash: [u8; 32],
-    parsed: ParsedFile,
-}
-
-/// The objects and diagnostics from parsing one manifest file.
-#[derive(Debug, Default)]
-struct ParsedFile {
-    objects: kubernetes::KubernetesObjects,
-    diagnostics: Diagnostics,
+    version: Arc<FileVersion>,
 }
 
 impl ManifestDirectory {
@@ -109,8 +104,8 @@ impl ManifestDirectory {
             has_failed_to_read: false,
             partial_write_deadlines: BTreeMap::new(),
             cache: kubernetes::TranslationCache::default(),
-            last_valid_objects: LastValidObjects::default(),
-            save_queue: None,
+            store: ObjectStore::new(kubernetes::TranslateOptions::default()),
+            saved: None,
             has_loaded_objects_from_state_dir: false,
         }
     }
@@ -118,7 +113,7 @@ impl ManifestDirectory {
     /// Creates a loader that starts with the last valid objects that are saved in `state_dir`.
     pub(crate) fn with_state_dir(path: PathBuf, state_dir: Option<&Path>) -> Self {
         Self {
-            save_queue: state_dir.map(|state_dir| ManifestSaveQueue::new(&path, state_dir)),
+            saved: state_dir.map(|state_dir| SavedManifests::new(&path, state_dir)),
             ..Self::new(path)
         }
     }
@@ -127,9 +122,10 @@ impl ManifestDirectory {
     /// after a restart. Returns `None` if there is no state directory, or the saved versions have not been
     /// read yet. The closure blocks on file I/O, and may run concurrently with reloads.
     pub(crate) fn build_save_objects_task(&mut self) -> Option<impl FnOnce() -> bool + use<>> {
-        let queue = self.save_queue.as_mut();
-        let queue = queue.filter(|_| self.has_loaded_objects_from_state_dir)?;
-        Some(queue.build_save_objects_task(Arc::clone(&self.last_valid_objects.objects)))
+        let saved = self.saved.as_mut();
+        let saved = saved.filter(|_| self.has_loaded_objects_from_state_dir)?;
+        let current = self.files.values().map(|file| Arc::clone(&file.version));
+        Some(saved.build_save_task(current.collect(), self.store.list_last_valid_addresses()))
     }
 
     /// Returns a closure that lists the manifest files and calls `stat` on each, as input for
@@ -183,34 +179,59 @@ impl ManifestDirectory {
         let diagnostics = self
             .scan_files(changes, false)
             .unwrap_or_else(|errors| errors);
-        let objects = self.files.values().map(|file| &file.parsed.objects);
+        let objects = self.files.values().map(|file| &file.version.objects);
         translate_objects(objects, &mut self.cache, diagnostics)
     }
 
     /// Reloads the files in `changes` and returns the state to apply. Invalid objects fall back to
     /// their last valid versions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there are problems and no object is usable, either now or from an earlier load.
     pub(crate) fn reload(&mut self, changes: &ChangedFiles) -> LoadResult {
-        let diagnostics = match self.scan_files(changes, true) {
+        let Diagnostics {
+            problems, warnings, ..
+        } = match self.scan_files(changes, true) {
             Ok(diagnostics) => diagnostics,
             Err(diagnostics) => return diagnostics.into_result(Default::default()),
         };
-        if let Some(queue) = &mut self.save_queue
+        if let Some(saved) = &mut self.saved
             && !std::mem::replace(&mut self.has_loaded_objects_from_state_dir, true)
         {
-            self.last_valid_objects.objects = Arc::new(queue.restore_objects());
+            self.store.replace_all(&saved.restore_objects(), &|_| false);
+            self.store.mark_all_valid();
         }
-        let objects = self.files.values().map(|file| &file.parsed.objects);
+        let duplicates = self.feed_store(&problems);
+        if !problems.is_empty() && self.store.is_empty() {
+            return Err(RejectedSource { problems });
+        }
+        let mut loaded = self.store.translate(&mut self.cache)?;
+        let rejections = problems.into_iter().map(to_rejection_warning);
+        loaded.add_warnings(warnings.into_iter().chain(duplicates).chain(rejections));
+        Ok(loaded)
+    }
+
+    /// Gives the store the objects of all files, and returns warnings about duplicate names. A missing object is kept if
+    /// one of the `problems` names it, or if its file has a syntax error, is unreadable or may be only partially written.
+    fn feed_store(&mut self, problems: &[ConfigProblem]) -> Vec<ConfigWarning> {
+        let unfinished = self.partial_write_deadlines.keys();
+        let mut incomplete_files: BTreeSet<&str> =
+            unfinished.filter_map(|name| name.to_str()).collect();
+        let mut undecodable_objects = BTreeSet::new();
+        for problem in problems {
+            match problem.object_name.as_str() {
+                "" => incomplete_files.extend(find_file_name(&problem.origin)),
+                name => undecodable_objects.extend([name]),
+            }
+        }
+        let should_keep = |object: &dyn StoredObject| {
+            find_file_name(object.origin()).is_some_and(|file| incomplete_files.contains(file))
+                || undecodable_objects.contains(object.name_in_diagnostics().as_str())
+        };
+        let objects = self.files.values().map(|file| &file.version.objects);
         let objects = kubernetes::KubernetesObjects::concat(objects);
-        let names = self
-            .partial_write_deadlines
-            .keys()
-            .filter_map(|name| name.to_str());
-        self.last_valid_objects.translate_with_last_valid_fallback(
-            objects,
-            diagnostics,
-            &names.collect(),
-            &mut self.cache,
-        )
+        self.store.replace_all(&objects, &should_keep)
     }
 
     /// Rereads the files that have changed, and returns the diagnostics of all files. If
@@ -242,7 +263,6 @@ impl ManifestDirectory {
         for name in candidates {
             let Some(&stamp) = self.listing.files.get(&name) else {
                 if self.files.remove(&name).is_some() {
-                    self.queue_file_change_for_saving(&name, None);
                     self.partial_write_deadlines.insert(name, until);
                 }
                 continue;
@@ -267,14 +287,17 @@ impl ManifestDirectory {
         let results = changed.into_par_iter().map(|(name, path, stamp, cached)| {
             let before = cached
                 .as_ref()
-                .map(|file| (file.stat, file.parsed.objects.clone()));
+                .map(|file| (file.stat, Arc::clone(&file.version)));
             let result = CachedFile::read(&path, stamp, cached);
             let lost_objects =
                 before
                     .zip(result.as_ref().ok())
-                    .is_some_and(|((stamp, objects), (file, _))| {
+                    .is_some_and(|((stamp, previous), (file, _))| {
                         stamp.is_same_inode(&file.stat)
-                            && file.parsed.objects.is_missing_any_object_of(&objects)
+                            && file
+                                .version
+                                .objects
+                                .is_missing_any_object_of(&previous.objects)
                     });
             (name, path, lost_objects, result)
         });
@@ -287,13 +310,12 @@ impl ManifestDirectory {
                 Err(error) => {
                     self.has_failed_to_read |= error.raw_os_error().is_some();
                     report_unreadable_file(&path, &error, &mut diagnostics);
-                    self.queue_file_change_for_saving(&name, None);
                     self.files_to_check_again.insert(name);
                 }
             }
         }
         for file in self.files.values() {
-            diagnostics.extend_from(&file.parsed.diagnostics);
+            diagnostics.extend_from(&file.version.diagnostics);
         }
         Ok(diagnostics)
     }
@@ -319,27 +341,13 @@ impl ManifestDirectory {
 
     /// Caches a file that has just been read. `new_text` is its text, if that has changed.
     fn store_file(&mut self, name: OsString, file: CachedFile, new_text: Option<String>) {
-        if let Some(text) = new_text {
-            let (hash, objects) = (file.content_hash, file.parsed.objects.clone());
-            self.queue_file_change_for_saving(
-                &name,
-                Some(FileContents {
-                    hash,
-                    text,
-                    objects,
-                }),
-            );
+        if let (Some(saved), Some(text)) = (&mut self.saved, new_text) {
+            saved.add_version(&file.version, text);
         }
         if file.read_within_timestamp_resolution {
             self.files_to_check_again.insert(name.clone());
         }
         self.files.insert(name, file);
-    }
-
-    fn queue_file_change_for_saving(&mut self, name: &OsStr, contents: Option<FileContents>) {
-        if let Some(queue) = &mut self.save_queue {
-            queue.record_change(name, contents);
-        }
     }
 }
 
@@ -432,32 +440,37 @@ impl CachedFile {
         };
         let was_recent = stamp.changed_within_timestamp_resolution(SystemTime::now());
         let text = read_text_file(path)?;
-        let digest = Sha256::digest(&text).into();
-        let unchanged = before.filter(|file| file.content_hash == digest);
-        let (parsed, new_text) = match unchanged {
-            Some(file) => (file.parsed, None),
-            None => (ParsedFile::parse(path, &text), Some(text)),
+        let id = VersionId::new(&display_name(path), &Sha256::digest(&text));
+        let (version, new_text) = match before.filter(|file| file.version.id == id) {
+            Some(unchanged) => (unchanged.version, None),
+            None => (FileVersion::parse(id, &text), Some(text)),
         };
         let file = Self {
             stat: stamp,
             read_within_timestamp_resolution: was_recent,
-            content_hash: digest,
-            parsed,
+            version,
         };
         Ok((file, new_text))
     }
 }
 
-impl ParsedFile {
-    fn parse(path: &Path, text: &str) -> Self {
-        let mut parsed = Self::default();
-        let Self {
-            objects,
-            diagnostics,
-        } = &mut parsed;
-        parse_objects(&display_name(path), text, objects, diagnostics);
-        parsed
+fn find_file_name(origin: &SourceLocation) -> Option<&str> {
+    match origin {
+        SourceLocation::File { file, .. } => Some(file),
+        SourceLocation::Cluster | SourceLocation::CommandLine => None,
     }
+}
+
+fn to_rejection_warning(problem: ConfigProblem) -> ConfigWarning {
+    let remedy = format!(
+        "{}; Naru keeps using the last valid version",
+        problem.remedy
+    );
+    ConfigWarning::new_rejection(
+        problem.origin,
+        problem.object_name,
+        CauseAndRemedy::new(problem.message, remedy),
+    )
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@
 
 mod directory;
 pub(crate) mod document;
-mod last_valid;
 mod saved;
 mod suggest;
 
@@ -44,7 +43,7 @@ fn translate_objects<'a>(
     mut diagnostics: Diagnostics,
 ) -> LoadResult {
     let objects = kubernetes::KubernetesObjects::concat(objects);
-    match kubernetes::translate(objects, &kubernetes::TranslateOptions::default(), cache) {
+    match kubernetes::translate(&objects, &kubernetes::TranslateOptions::default(), cache) {
         Ok(loaded) => {
             diagnostics.warnings.extend(loaded.warnings);
             diagnostics.into_result(loaded.desired)

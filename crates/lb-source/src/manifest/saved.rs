@@ -1,57 +1,46 @@
 //! Saves the last valid version of each manifest object, by keeping a copy of the file that holds it.
+//!
+//! A cluster saves an object only once it is invalid. That would not do here, because a file is often edited while
+//! no agent runs.
 
 use std::{
     borrow::Cow,
-    collections::{BTreeMap, BTreeSet, HashSet},
-    ffi::OsStr,
+    collections::{BTreeMap, HashSet},
     path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use crate::{
     Diagnostics,
     kubernetes::KubernetesObjects,
-    object::StoredObject,
+    object::{ObjectFilter, StoredObject},
     saved::{IndexEntry, SavedCopies, VersionId},
 };
 
-/// Queues changed manifest files until they are copied to the state directory, so that a reload need not
-/// wait for a save in progress.
+/// The result of parsing one version of a manifest file.
 #[derive(Debug)]
-pub(super) struct ManifestSaveQueue {
-    saved_versions: Arc<Mutex<SavedManifestVersions>>,
-    /// The names of the changed manifest files in the order of the changes, each with its new contents, or
-    /// with `None` if it is now missing or unreadable.
-    changes: Vec<(String, Option<FileContents>)>,
-}
-
-/// One version of a manifest file: its text, the SHA-256 hash of that text, and the objects parsed from it.
-#[derive(Debug)]
-pub(super) struct FileContents {
-    pub(super) hash: [u8; 32],
-    pub(super) text: String,
+pub(super) struct FileVersion {
+    pub(super) id: VersionId,
     pub(super) objects: KubernetesObjects,
+    pub(super) diagnostics: Diagnostics,
 }
 
-/// The saved versions of the files of one manifest source.
+/// A version of a file, with its text until that is in the state directory.
+type VersionToSave = (Arc<FileVersion>, Option<String>);
+
+/// The saved files of one manifest source.
 #[derive(Debug)]
-struct SavedManifestVersions {
+pub(super) struct SavedManifests {
+    /// The versions that were parsed since the last save. They are kept apart, so that a reload need not wait for one.
+    new_versions: Vec<VersionToSave>,
+    saved: Arc<Mutex<SavedVersions>>,
+}
+
+#[derive(Debug)]
+struct SavedVersions {
     copies: SavedCopies,
-    /// The current version of each manifest file, and the earlier versions that are still needed because
-    /// they hold the last valid version of an object.
-    versions: BTreeMap<VersionId, ManifestFileVersion>,
-}
-
-#[derive(Debug)]
-struct ManifestFileVersion {
-    /// The objects parsed from this version of the file, one set for each time that it was parsed. If the
-    /// file was changed and then changed back, the applied configuration may still use an object of an
-    /// earlier set.
-    objects_per_parse: Vec<KubernetesObjects>,
-    /// The text of the manifest file, or `None` once it has been saved in the state directory.
-    unsaved_text: Option<String>,
-    /// Whether this is the version that the manifest file currently has on disk.
-    is_current: bool,
+    /// The current version of each file, and the earlier ones that hold the last valid version of an object.
+    versions: Vec<VersionToSave>,
 }
 
 /// Returns whether an earlier agent has saved the last valid versions of the manifests at `source`.
@@ -61,176 +50,102 @@ pub fn has_saved_versions(source: &Path, state_dir: &Path) -> bool {
         .is_some()
 }
 
-impl ManifestSaveQueue {
-    pub(super) fn new(source: &Path, state_dir: &Path) -> Self {
-        Self {
-            saved_versions: Arc::new(Mutex::new(SavedManifestVersions::new(source, state_dir))),
-            changes: Vec::new(),
-        }
-    }
-
-    /// Records that a file has just been parsed, or with `None` that it is missing or unreadable.
-    pub(super) fn record_change(&mut self, file: &OsStr, contents: Option<FileContents>) {
-        self.changes
-            .push((file.to_string_lossy().into_owned(), contents));
-    }
-
-    /// Reads from the state directory the objects that were applied before the agent restarted. Call
-    /// `record_change` for the current manifest files first. A file that equals its saved copy is then
-    /// not parsed again, and its objects count as unchanged.
-    pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
-        let changes = std::mem::take(&mut self.changes);
-        lock_and_apply_file_changes(&self.saved_versions, changes).restore_objects()
-    }
-
-    /// Returns a closure that copies the queued manifest files to the state directory, and records there
-    /// that `in_use` are the applied objects. It blocks on file I/O. The closures must run in the order of
-    /// their creation. Each returns whether it has succeeded, and the next one makes up for a failure.
-    pub(super) fn build_save_objects_task(
-        &mut self,
-        in_use: Arc<KubernetesObjects>,
-    ) -> impl FnOnce() -> bool + use<> {
-        let saved_versions = Arc::clone(&self.saved_versions);
-        let changes = std::mem::take(&mut self.changes);
-        move || lock_and_apply_file_changes(&saved_versions, changes).save(&in_use)
-    }
-}
-
-fn lock_and_apply_file_changes(
-    saved_versions: &Mutex<SavedManifestVersions>,
-    changes: Vec<(String, Option<FileContents>)>,
-) -> MutexGuard<'_, SavedManifestVersions> {
-    let mut saved = saved_versions
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
-    for (file, contents) in changes {
-        let versions = saved.versions.range_mut(VersionId::new(&file, &[])..);
-        for (_, version) in versions.take_while(|(id, _)| id.file == file) {
-            version.is_current = false;
-        }
-        if let Some(contents) = contents {
-            saved.add_version(&file, contents, true);
-        }
-    }
-    saved
-}
-
-impl SavedManifestVersions {
-    fn new(source: &Path, state_dir: &Path) -> Self {
-        Self {
-            copies: SavedCopies::for_path(source, state_dir),
-            versions: BTreeMap::new(),
-        }
-    }
-
-    fn add_version(&mut self, file: &str, contents: FileContents, is_current: bool) {
-        if contents.objects.iter().next().is_some() {
-            let id = VersionId::new(file, &contents.hash);
-            let version = self
-                .versions
-                .entry(id)
-                .or_insert_with(|| ManifestFileVersion {
-                    objects_per_parse: Vec::with_capacity(1),
-                    unsaved_text: Some(contents.text),
-                    is_current,
-                });
-            version.objects_per_parse.push(contents.objects);
-            version.is_current = is_current;
-        }
-    }
-
-    fn restore_objects(&mut self) -> KubernetesObjects {
-        let mut restored = Vec::new();
-        for IndexEntry { version, objects } in self.copies.read_index().unwrap_or_default() {
-            if !self.versions.contains_key(&*version) {
-                self.load_saved_file_version(&version);
-            }
-            let Some(saved) = self
-                .versions
-                .get(&*version)
-                .and_then(|saved| saved.objects_per_parse.last())
-            else {
-                continue;
-            };
-            let mut in_use = KubernetesObjects::default();
-            in_use.restore_missing_objects_from(saved, &|_, name| {
-                objects.as_ref().is_none_or(|names| names.contains(name))
-            });
-            restored.push(in_use);
-        }
-        KubernetesObjects::concat(restored.iter())
-    }
-
-    /// Saves the new versions of manifest files, and an index of the applied objects `in_use`. Removes
-    /// the copies of outdated files that hold none of those objects.
-    fn save(&mut self, in_use: &KubernetesObjects) -> bool {
-        let in_use: HashSet<_> = in_use.iter().map(|object| object.address()).collect();
-        let (mut index, mut kept, mut unneeded) = (Vec::new(), Vec::new(), Vec::new());
-        for (id, version) in &mut self.versions {
-            match version.build_index_entry(id, &in_use) {
-                None if !version.is_current => unneeded.push(id.clone()),
-                entry => {
-                    index.extend(entry);
-                    kept.push((id, &mut version.unsaved_text));
-                }
-            }
-        }
-        let is_saved = self.copies.save(index, kept);
-        for id in unneeded {
-            self.versions.remove(&id);
-        }
-        is_saved
-    }
-
-    /// Parses the saved copy of an earlier version of a manifest file, and adds it to `self.versions`.
-    fn load_saved_file_version(&mut self, id: &VersionId) {
-        let Some((text, hash)) = self.copies.read_copy(id) else {
-            return;
-        };
-        let mut objects = KubernetesObjects::default();
-        // The problems of this version were reported while it was current.
-        super::parse_objects(&id.file, &text, &mut objects, &mut Diagnostics::default());
-        self.add_version(
-            &id.file,
-            FileContents {
-                hash,
-                text,
-                objects,
-            },
-            false,
-        );
-    }
-}
-
-impl ManifestFileVersion {
-    /// Returns the entry of `index.json` that lists which objects of this file version are applied, or
-    /// `None` if none is. `in_use` holds the memory addresses of all applied objects. Also drops the
-    /// results of earlier parses that contain no applied object.
-    fn build_index_entry<'a>(
-        &mut self,
-        id: &'a VersionId,
-        in_use: &HashSet<usize>,
-    ) -> Option<IndexEntry<'a>> {
-        let latest = self.objects_per_parse.pop()?;
-        let is_used = |object: &&dyn StoredObject| in_use.contains(&object.address());
-        let is_fully_used = latest.iter().all(|object| is_used(&object));
-        self.objects_per_parse
-            .retain(|parse| parse.iter().any(|object| is_used(&object)));
-        self.objects_per_parse.push(latest);
-        let objects = (!is_fully_used).then(|| {
-            let objects = self
-                .objects_per_parse
-                .iter()
-                .flat_map(KubernetesObjects::iter);
-            objects
-                .filter(is_used)
-                .map(StoredObject::name_in_diagnostics)
-                .collect::<BTreeSet<_>>()
-        });
-        let has_object_in_use = objects.as_ref().is_none_or(|names| !names.is_empty());
-        has_object_in_use.then_some(IndexEntry {
-            version: Cow::Borrowed(id),
+impl FileVersion {
+    pub(super) fn parse(id: VersionId, text: &str) -> Arc<Self> {
+        let (mut objects, mut diagnostics) = Default::default();
+        super::parse_objects(&id.file, text, &mut objects, &mut diagnostics);
+        Arc::new(Self {
+            id,
             objects,
+            diagnostics,
         })
+    }
+
+    /// Returns the entry of the index that lists the valid objects of this version, or `None` if it has none.
+    fn build_index_entry(&self, is_valid: ObjectFilter<'_>) -> Option<IndexEntry<'_>> {
+        let valid = || self.objects.iter().filter(|object| is_valid(*object));
+        valid().next()?;
+        let are_all_valid = self.objects.iter().all(is_valid);
+        Some(IndexEntry {
+            version: Cow::Borrowed(&self.id),
+            objects: (!are_all_valid)
+                .then(|| valid().map(StoredObject::name_in_diagnostics).collect()),
+        })
+    }
+}
+
+impl SavedManifests {
+    pub(super) fn new(source: &Path, state_dir: &Path) -> Self {
+        let saved = SavedVersions {
+            copies: SavedCopies::for_path(source, state_dir),
+            versions: Vec::new(),
+        };
+        Self {
+            new_versions: Vec::new(),
+            saved: Arc::new(Mutex::new(saved)),
+        }
+    }
+
+    /// Records a version that has just been parsed from `text`. A file without objects is not saved.
+    pub(super) fn add_version(&mut self, version: &Arc<FileVersion>, text: String) {
+        if version.objects.iter().next().is_some() {
+            self.new_versions.push((Arc::clone(version), Some(text)));
+        }
+    }
+
+    /// Reads the last valid objects of the previous agent. Add the current files first: a file that equals its
+    /// saved copy is then not parsed again, and its objects count as unchanged.
+    pub(super) fn restore_objects(&mut self) -> KubernetesObjects {
+        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.new_versions.iter();
+        let current: BTreeMap<_, _> = current.map(|(version, _)| (&version.id, version)).collect();
+        let mut restored = KubernetesObjects::default();
+        for IndexEntry { version, objects } in saved.copies.read_index().unwrap_or_default() {
+            let is_listed = |object: &dyn StoredObject| {
+                let names = objects.as_ref();
+                names.is_none_or(|names| names.contains(&object.name_in_diagnostics()))
+            };
+            if let Some(current) = current.get(&*version) {
+                restored.add_selected(&current.objects, &is_listed);
+            } else if let Some(text) = saved.copies.read_copy(&version) {
+                let earlier = FileVersion::parse(version.into_owned(), &text);
+                restored.add_selected(&earlier.objects, &is_listed);
+                saved.versions.push((earlier, None));
+            }
+        }
+        restored
+    }
+
+    /// Returns a closure that saves the `current` versions of the files, and the earlier ones that hold an object
+    /// with one of the `valid_addresses`. It blocks on file I/O. The closures must run in the order of their
+    /// creation. Each returns whether it has succeeded, and the next one makes up for a failure.
+    pub(super) fn build_save_task(
+        &mut self,
+        current: Vec<Arc<FileVersion>>,
+        valid_addresses: Vec<usize>,
+    ) -> impl FnOnce() -> bool + use<> {
+        let saved = Arc::clone(&self.saved);
+        let new_versions = std::mem::take(&mut self.new_versions);
+        move || {
+            let mut saved = saved.lock().unwrap_or_else(PoisonError::into_inner);
+            saved.versions.extend(new_versions);
+            saved.save(&current, &HashSet::from_iter(valid_addresses))
+        }
+    }
+}
+
+impl SavedVersions {
+    fn save(&mut self, current: &[Arc<FileVersion>], valid_addresses: &HashSet<usize>) -> bool {
+        let current: HashSet<_> = current.iter().map(Arc::as_ptr).collect();
+        let is_valid = |object: &dyn StoredObject| valid_addresses.contains(&object.address());
+        self.versions.retain(|(version, _)| {
+            current.contains(&Arc::as_ptr(version)) || version.objects.iter().any(is_valid)
+        });
+        let (mut index, mut kept) = (Vec::new(), Vec::new());
+        for (version, unsaved_text) in &mut self.versions {
+            index.extend(version.build_index_entry(&is_valid));
+            kept.push((&version.id, unsaved_text));
+        }
+        self.copies.save(index, kept)
     }
 }

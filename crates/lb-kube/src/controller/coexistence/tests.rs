@@ -87,7 +87,7 @@ impl FakeCluster {
             ..TranslateOptions::default()
         };
         let mut loaded =
-            kubernetes::translate(objects, &options, &mut TranslationCache::default()).unwrap();
+            kubernetes::translate(&objects, &options, &mut TranslationCache::default()).unwrap();
         let services = || services.iter().map(|service| &service.object);
         let now = Timestamp::now();
         plan::add_former_addresses(&mut loaded.desired, services(), now);

@@ -59,7 +59,7 @@ fn desired_state(all_services: &[Service], pools: &[Value]) -> DesiredState {
         allocate_only_from_pools: true,
         ..TranslateOptions::default()
     };
-    let loaded = kubernetes::translate(objects, &options, &mut TranslationCache::default());
+    let loaded = kubernetes::translate(&objects, &options, &mut TranslationCache::default());
     loaded.unwrap().desired
 }
 

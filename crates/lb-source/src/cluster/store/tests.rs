@@ -15,11 +15,11 @@ use crate::{
         table::{KeyedObject, WatchResult},
         watches::{to_decoded_object, to_keyed_object},
     },
-    object::KubeObject,
 };
 
 mod external_ips;
 mod incremental;
+mod manifests;
 mod options;
 mod pools;
 mod vanished;

@@ -158,6 +158,7 @@ proptest! {
         let mut directory = ManifestDirectory::new(dir.path().to_owned());
         let mut by_events = ManifestDirectory::new(dir.path().to_owned());
         let mut by_polling = ManifestDirectory::new(dir.path().to_owned());
+        let mut with_store = ManifestDirectory::new(dir.path().to_owned());
         let (mut versions, mut changes) = (0, ChangedFiles::All);
         for (operation, should_reload) in operations {
             changes.merge(reported_changes(&operation, dir.path()));
@@ -171,6 +172,13 @@ proptest! {
                 let polled = poll(&by_polling).unwrap_or_default();
                 let incremental = by_polling.load_failing_on_any_error(&polled);
                 prop_assert_eq!(&incremental, &fresh, "after a poll for {:?}", operation);
+                // The first reload begins the grace period of removed objects.
+                let _ = with_store.reload(&ChangedFiles::All);
+                with_store.partial_write_deadlines.clear();
+                let stored = with_store.reload(&ChangedFiles::All);
+                if fresh.is_ok() {
+                    prop_assert_eq!(&stored, &fresh, "in the store after {:?}", operation);
+                }
             }
         }
         prop_assert_eq!(directory.load(), load(dir.path()));
@@ -218,7 +226,7 @@ fn a_file_that_was_read_just_after_a_write_is_read_again_once_its_timestamps_are
 /// Returns the pointers to the cached Services. A pointer changes when its file is parsed again.
 fn service_pointers(directory: &ManifestDirectory) -> Vec<*const ()> {
     let files = directory.files.values();
-    let services = files.flat_map(|file| &file.parsed.objects.services);
+    let services = files.flat_map(|file| &file.version.objects.services);
     services
         .map(|service| Arc::as_ptr(service).cast())
         .collect()
@@ -393,6 +401,47 @@ fn the_existing_object_wins_when_a_duplicate_name_is_added() {
         rejected[0].contains("already defined at b.yaml:1"),
         "{rejected:?}"
     );
+}
+
+#[test]
+fn a_duplicate_takes_over_only_when_the_existing_object_is_removed() {
+    let dir = tempfile::tempdir().expect("directory");
+    let write = |name: &str, port| replace_file(&dir.path().join(name), &service_document(1, port));
+    let mut directory = ManifestDirectory::new(dir.path().to_owned());
+    let mut assert_served = |port: u8, rejected_count: usize| {
+        let (services, rejected) = reload_and_summarize(&mut directory);
+        assert_eq!(
+            services,
+            [format!("default/web1:{port} 10.1.0.1:{port}/tcp")]
+        );
+        assert_eq!(rejected.len(), rejected_count, "{rejected:?}");
+    };
+    write("b.yaml", 80);
+    assert_served(80, 0);
+    write("a.yaml", 81);
+    write("b.yaml", 82);
+    assert_served(82, 1);
+    fs::remove_file(dir.path().join("b.yaml")).expect("remove");
+    assert_served(81, 0);
+}
+
+#[test]
+fn several_files_may_repeat_a_namespace_or_a_secret() {
+    let dir = tempfile::tempdir().expect("directory");
+    for n in 1..3 {
+        let text = format!(
+            "{}{}---\n{{apiVersion: v1, kind: Secret, type: kubernetes.io/basic-auth, metadata: {{name: bgp, \
+             namespace: metallb-system}}, stringData: {{password: p{n}}}}}\n---\n{{apiVersion: metallb.io/v1beta2, \
+             kind: BGPPeer, metadata: {{name: r{n}, namespace: metallb-system}}, spec: {{myASN: 1, peerASN: 2, \
+             peerAddress: 10.0.0.{n}, passwordSecret: {{name: bgp}}}}}}\n",
+            manifest_text(7, n),
+            service_document(n.into(), 80),
+        );
+        fs::write(dir.path().join(format!("{n}.yaml")), text).expect("write");
+    }
+    let checked = load(dir.path()).expect("valid");
+    let mut directory = ManifestDirectory::new(dir.path().to_owned());
+    assert_eq!(directory.reload(&ChangedFiles::All), Ok(checked));
 }
 
 #[test]

@@ -1,16 +1,14 @@
-//! Tests that incremental translation gives the same result as a full translation, for any sequence
-//! of changes.
+//! Tests that whole sets of objects, as manifests give them, are translated incrementally and with the same result
+//! as by a full translation.
 
-use k8s_openapi::api::{
-    core::v1::{Endpoints, Service},
-    discovery::v1::EndpointSlice,
-};
 use proptest::prelude::*;
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
 
 use super::*;
-use crate::{SourceLocation, kubernetes::translate};
+use crate::kubernetes::translate;
+
+fn replace_objects(store: &mut ObjectStore, objects: &KubernetesObjects) {
+    assert_eq!(store.replace_all(objects, &|_| false), []);
+}
 
 fn from_json<T: DeserializeOwned>(value: Value) -> Arc<WithOrigin<T>> {
     from_json_with(value, |object| object)
@@ -81,7 +79,7 @@ fn build_endpoints(n: u8) -> Arc<WithOrigin<Endpoints>> {
 }
 
 #[derive(Clone, Debug)]
-enum Event {
+enum Step {
     /// Creates or replaces the EndpointSlice with this index.
     PutSlice(usize, SliceParams),
     DeleteSlice(usize),
@@ -91,7 +89,7 @@ enum Event {
     Translate,
 }
 
-fn event_strategy() -> impl Strategy<Value = Event> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     let params = (0_u8..4, 0_u8..6, 0_u8..4, 0_u8..12);
     let params = params.prop_map(|(service, first, count, quirk)| SliceParams {
         service_index: service,
@@ -100,20 +98,21 @@ fn event_strategy() -> impl Strategy<Value = Event> {
         irregularity: quirk,
     });
     prop_oneof![
-        8 => (0_usize..5, params).prop_map(|(name, params)| Event::PutSlice(name, params)),
-        2 => (0_usize..5).prop_map(Event::DeleteSlice),
-        1 => (0_u8..3, 8078_u16..8082).prop_map(|(n, port)| Event::SetServicePort(n, port)),
-        1 => (0_u8..3).prop_map(Event::ToggleEndpoints),
-        8 => Just(Event::Translate),
+        8 => (0_usize..5, params).prop_map(|(name, params)| Step::PutSlice(name, params)),
+        2 => (0_usize..5).prop_map(Step::DeleteSlice),
+        1 => (0_u8..3, 8078_u16..8082).prop_map(|(n, port)| Step::SetServicePort(n, port)),
+        1 => (0_u8..3).prop_map(Step::ToggleEndpoints),
+        8 => Just(Step::Translate),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
     #[test]
-    fn incremental_translation_matches_full_translation(events in prop::collection::vec(event_strategy(), 1..24)) {
+    fn incremental_translation_matches_full_translation(steps in prop::collection::vec(step_strategy(), 1..24)) {
         let options = TranslateOptions::default();
-        let mut cache = TranslationCache::default();
+        let (mut store, mut cache) = (empty_store(), TranslationCache::default());
+        let mut reference = empty_store();
         let mut slices = BTreeMap::new();
         // An SCTP node port exists only if all endpoints listen on that same port.
         let protocols = ["TCP", "SCTP", "UDP"];
@@ -121,27 +120,32 @@ proptest! {
             services: (0..3).map(|n| build_service(n, 8080, protocols[usize::from(n)])).collect(),
             ..KubernetesObjects::default()
         };
-        for event in events {
-            match event {
-                Event::PutSlice(name, params) => {
+        for step in steps {
+            match step {
+                Step::PutSlice(name, params) => {
                     slices.insert(name, build_slice(name, &params));
                 }
-                Event::DeleteSlice(name) => {
+                Step::DeleteSlice(name) => {
                     slices.remove(&name);
                 }
-                Event::SetServicePort(n, port) => {
+                Step::SetServicePort(n, port) => {
                     let n = usize::from(n);
                     objects.services[n] = build_service(n as u8, port, protocols[n]);
                 }
-                Event::ToggleEndpoints(n) => {
+                Step::ToggleEndpoints(n) => {
                     let existed = objects.endpoints.pop().is_some();
                     objects.endpoints.extend((!existed).then(|| build_endpoints(n)));
                 }
-                Event::Translate => {
+                Step::Translate => {
                     // Objects read from files are not sorted by name.
                     objects.slices = slices.values().rev().cloned().collect();
-                    let full = translate(objects.clone(), &options, &mut TranslationCache::default());
-                    prop_assert_eq!(translate(objects.clone(), &options, &mut cache), full);
+                    replace_objects(&mut store, &objects);
+                    replace_objects(&mut reference, &objects);
+                    let incremental = store.translate(&mut cache);
+                    prop_assert_eq!(&incremental, &reference.translate(&mut TranslationCache::default()));
+                    if let Ok(full) = translate(&objects, &options, &mut TranslationCache::default()) {
+                        prop_assert_eq!(incremental, Ok(full));
+                    }
                 }
             }
         }
@@ -151,7 +155,7 @@ proptest! {
 /// Ensures that the incremental path is used at all. Otherwise the property test above would pass
 /// trivially.
 #[test]
-fn changed_and_new_slices_are_translated_incrementally_unless_a_name_is_repeated() {
+fn changed_and_new_slices_are_translated_incrementally() {
     let params = |service: u8, first: u8| SliceParams {
         service_index: service,
         first_host: first,
@@ -159,39 +163,28 @@ fn changed_and_new_slices_are_translated_incrementally_unless_a_name_is_repeated
         irregularity: 4,
     };
     let mut objects = KubernetesObjects {
-        services: (0..3).map(|n| build_service(n, 80, "TCP")).collect(),
+        services: vec![build_service(0, 80, "TCP")],
         slices: (0..3)
             .map(|n| build_slice(n, &params(n as u8, 0)))
             .collect(),
         ..KubernetesObjects::default()
     };
-    let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
-    assert!(
-        cache
-            .translate_incrementally(objects.clone(), &options)
-            .is_none()
-    );
-    // Keep one Service, because all three use the same node port.
-    objects.services.truncate(1);
-    let before = translate(objects.clone(), &options, &mut cache).expect("valid");
+    let (mut store, mut cache) = (empty_store(), TranslationCache::default());
+    replace_objects(&mut store, &objects);
+    let mut before = store.translate(&mut cache).expect("valid");
+    let mut assert_incremental = |objects: &KubernetesObjects| {
+        replace_objects(&mut store, objects);
+        let (loaded, validation) = store
+            .translate_incrementally(&mut cache)
+            .expect("only endpoints changed");
+        let after = store.record_validation(loaded, validation).expect("valid");
+        assert_ne!(after.desired, before.desired);
+        before = after;
+    };
     objects.slices[0] = build_slice(0, &params(0, 2));
-    let after = cache
-        .translate_incrementally(objects.clone(), &options)
-        .expect("only endpoints changed");
-    assert_ne!(after.desired, before.desired);
+    assert_incremental(&objects);
     objects.slices.push(build_slice(3, &params(0, 5)));
-    assert!(
-        cache
-            .translate_incrementally(objects.clone(), &options)
-            .is_some()
-    );
-    let (mut with_slice, mut with_service) = (objects.clone(), objects.clone());
-    with_slice.slices.push(build_slice(1, &params(0, 9)));
-    with_service.services.push(build_service(0, 81, "UDP"));
-    for with_duplicate in [with_slice, with_service] {
-        translate(objects.clone(), &options, &mut cache).expect("valid");
-        assert!(translate(with_duplicate, &options, &mut cache).is_err());
-    }
+    assert_incremental(&objects);
 }
 
 #[test]
@@ -204,14 +197,16 @@ fn a_new_node_takes_its_node_ports_from_an_external_ip() {
         services: vec![build_service(0, 80, "TCP"), with_external_ip],
         ..KubernetesObjects::default()
     };
-    let (options, mut cache) = (TranslateOptions::default(), TranslationCache::default());
-    translate(objects.clone(), &options, &mut cache).expect("valid");
+    let (mut store, mut cache) = (empty_store(), TranslationCache::default());
+    replace_objects(&mut store, &objects);
+    store.translate(&mut cache).expect("valid");
     for (number, is_contested) in [(8, false), (9, true)] {
         objects.nodes.push(from_json(json!({
             "metadata": {"name": format!("nuc{number}")},
             "status": {"addresses": [{"type": "InternalIP", "address": format!("192.0.2.{number}")}]},
         })));
-        let loaded = translate(objects.clone(), &options, &mut cache).expect("valid");
+        replace_objects(&mut store, &objects);
+        let loaded = store.translate(&mut cache).expect("valid");
         let has_warning = format!("{:?}", loaded.warnings).contains("a node port");
         assert_eq!(has_warning, is_contested);
     }
