@@ -315,8 +315,8 @@ pub(super) struct Args {
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     snat_ports: RangeInclusive<u16>,
     /// The action for TCP flows whose backend was removed: reset them, or keep forwarding them
-    /// until they end. By default they finish in the services of a file or flags, for a pod of a cluster
-    /// that was still ready, and for an endpoint without a node in a Service without a selector
+    /// until they end. By default they are reset, unless the backend came from a configuration file or
+    /// flags, was a pod that is still ready, or was an endpoint without nodeName in a Service without a selector
     #[arg(long, value_name = "WHAT")]
     #[arg(help_heading = heading::FORWARDING, hide_short_help = true)]
     gone_flows: Option<RemovedBackendPolicy>,

@@ -40,8 +40,8 @@ pub(super) struct FlowAudits {
 /// The facts about the last search that decide when the next one is due.
 #[derive(Default)]
 struct AuditSchedule {
-    /// The time at which the maps were written that the last search has seen.
-    audited_version: Option<Instant>,
+    /// The time of the last write to the maps, as of the start of the last search.
+    searched_maps_written_at: Option<Instant>,
     /// Whether the last search has found stray flows. Their correction may have missed some.
     needs_confirmation: bool,
     /// The time at which the failures have last changed, or have come to concern further flows.
@@ -59,7 +59,7 @@ impl AuditSchedule {
         now: Instant,
     ) -> bool {
         let has_passed = |time| pace.has_passed(time, now);
-        let is_due = self.audited_version != maps_written_at
+        let is_due = self.searched_maps_written_at != maps_written_at
             || has_passed(REPEAT_INTERVAL) && (self.needs_confirmation || may_have_strays());
         // Clients wait for the end of a failed flow, so its first search takes no pause.
         let is_urgent = self.alerted_at > pace.started_at;
@@ -113,7 +113,7 @@ impl FlowAudits {
             && !self.search.is_running()
             && let Some(auditor) = open_auditor(peers, applied, &self.flow_failures, datapath)
         {
-            self.schedule.audited_version = maps_written_at;
+            self.schedule.searched_maps_written_at = maps_written_at;
             self.search.start(move || auditor.find_stray_flows());
         }
     }
@@ -199,7 +199,7 @@ mod tests {
     fn measure_pause(edit: impl Fn(&mut AuditSchedule, Instant)) -> Option<u64> {
         let start = Instant::now();
         let mut schedule = AuditSchedule {
-            audited_version: Some(start),
+            searched_maps_written_at: Some(start),
             ..AuditSchedule::default()
         };
         edit(&mut schedule, start);
@@ -219,7 +219,7 @@ mod tests {
     fn a_clean_table_is_searched_again_only_for_a_reason_and_a_new_failure_skips_the_pause() {
         assert_eq!(measure_pause(|_, _| {}), None);
         assert_eq!(
-            measure_pause(|schedule, _| schedule.audited_version = None),
+            measure_pause(|schedule, _| schedule.searched_maps_written_at = None),
             Some(300)
         );
         assert_eq!(

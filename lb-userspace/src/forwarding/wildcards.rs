@@ -71,7 +71,8 @@ fn list_wildcards_without_own_server(service: &Service) -> impl Iterator<Item = 
     })
 }
 
-/// Returns whether a socket would get the clients of `frontend`, and all that could belong to system accounts.
+/// Returns whether some socket listens on the address and port of `frontend`, and every such socket belongs to a
+/// system account.
 fn has_system_listener(frontend: &Frontend, listeners: &[Listener]) -> bool {
     let mut listeners = listeners
         .iter()

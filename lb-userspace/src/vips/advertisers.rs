@@ -65,8 +65,8 @@ impl Advertisers<'_> {
 
     /// Returns the `shared` routes if a router can drop them without breaking a connection, and otherwise none.
     ///
-    /// A running agent does not extend its restart time. So every advertised service counts, also one whose
-    /// pods are not yet on this node.
+    /// A node with only such routes asks the router for a short graceful restart time, and cannot lengthen that time
+    /// until its agent stops. So this checks every advertised service, including those without a pod on this node yet.
     pub(super) fn select_replaceable_routes(&self, shared: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let binds_connections_to_node = |service: &Service| {
             service.external_policy == TrafficPolicy::Local

@@ -24,8 +24,8 @@ const FULL_RESET_PERIOD: Duration = Duration::from_secs(3);
 pub(super) struct DeadNodeRules {
     /// The time since which each node counts as dead.
     dead_since_by_node: BTreeMap<String, Instant>,
-    /// The time at which this node has gained each floating address without which its previous owner cannot
-    /// send replies to the clients.
+    /// The takeover time of each floating address whose previous owner is stranded. A stranded node reached the clients
+    /// only through that address, so it can no longer send them replies.
     stranded_since_by_address: BTreeMap<IpAddr, Instant>,
     unplugged_since_by_vip: BTreeMap<IpAddr, Instant>,
 }
