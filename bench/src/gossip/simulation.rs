@@ -14,7 +14,7 @@ use anyhow::{Result, ensure};
 use lb_gossip::{
     DEFAULT_PORT, GossipKey, GossipKeys, MAX_MEMBERS, Membership, MembershipError, Options,
 };
-use lb_group::member::{ForwardingFeatures, MemberState, MembershipView};
+use lb_group::member::{MemberState, MembershipView};
 use nix::time::{ClockId, clock_gettime};
 use tokio::{
     task::{JoinHandle, LocalSet, spawn_local},
@@ -135,10 +135,7 @@ fn start_members(
             state_dir: state_dir.join(name),
         };
         let (membership, gossip) = Membership::new_handle_and_gossip_task(options, || {})?;
-        membership.publish_state(MemberState {
-            forwarding_features: ForwardingFeatures::of_this_release(),
-            ..MemberState::default()
-        });
+        membership.publish_state(MemberState::default());
         membership.update_setting(|settings| &mut settings.seeds, seeds.clone());
         let watched = index
             .checked_sub(owner_count)

@@ -11,7 +11,7 @@ use std::{
 
 use lb_model::escape_control_characters;
 
-use super::{Reply, Request, SOCKET_FILE, Selection, matches_service_port, server};
+use super::{Reply, Request, SOCKET_FILE, server};
 
 /// Default time to wait for the agent's reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,7 +77,7 @@ pub fn send_request_with_timeout(
     // Use a thread, because connect() can also block and has no timeout of its own.
     thread::spawn(move || {
         sender
-            .send(fetch_reply(&path_and_request.0, &path_and_request.1))
+            .send(round_trip(&path_and_request.0, &path_and_request.1))
             .is_ok()
     });
     let Ok(result) = receiver.recv_timeout(timeout) else {
@@ -97,29 +97,6 @@ pub fn send_request_with_timeout(
             _ => ClientError::Io { path, source },
         }),
     }
-}
-
-/// Repeats a refused listing without its selection. A package upgrade replaces the command before it restarts the
-/// agent, and that of 0.5.0 knows only whole listings.
-fn fetch_reply(path: &Path, request: &Request) -> io::Result<Reply> {
-    let (mut whole, selection) = match (round_trip(path, request)?, request) {
-        (Reply::Failed(_), Request::ServicesAmong(selection)) => {
-            (round_trip(path, &Request::Services)?, selection)
-        }
-        (Reply::Failed(_), Request::BackendsAmong(selection)) => {
-            (round_trip(path, &Request::Backends)?, selection)
-        }
-        (reply, _) => return Ok(reply),
-    };
-    // The other selections only spare their callers rows that they would skip.
-    if let Selection::Named(typed) = selection {
-        match &mut whole {
-            Reply::Services(rows) => rows.retain(|row| matches_service_port(typed, &row.name)),
-            Reply::Backends(rows) => rows.retain(|row| matches_service_port(typed, &row.service)),
-            _ => {}
-        }
-    }
-    Ok(whole)
 }
 
 fn round_trip(path: &Path, request: &Request) -> io::Result<Reply> {

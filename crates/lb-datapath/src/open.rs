@@ -28,7 +28,7 @@ use super::{
     services::apply::CachedMapState,
     stats::traffic::TrafficSamples,
     tether,
-    upgrade::adopt_pinned_maps,
+    upgrade::refuse_too_old_maps,
 };
 
 /// The loaded BPF programs and their maps. Its own methods are those that may replace both, because a map grows, and
@@ -104,7 +104,7 @@ impl Datapath {
         let find_pin = |map: &MapSpec| dirs::pin_path(pin_dir, map);
         tether::detach_if_node_left_cluster(pin_dir)?;
         let lock = lock_pin_dir(pin_dir)?;
-        adopt_pinned_maps(pin_dir)?;
+        refuse_too_old_maps(pin_dir)?;
         // The pins are moved only after all links have been switched.
         let is_unmoved = |map: &MapSpec| {
             dirs::committed_resize_dir(pin_dir)

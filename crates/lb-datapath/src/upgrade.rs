@@ -1,33 +1,37 @@
-//! Takes over the pinned maps of the previous release, and refuses those of older ones.
+//! Refuses the pinned maps of a version that is too old, and removes those that no program uses.
 
-use std::{fs, path::Path};
-
-use lb_common::ABI_VERSION;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use crate::{
     Datapath,
     attach::dispatcher::DISPATCHERS_DIR,
     error::{DatapathError, Result},
     maps::dirs::{self, maps_dir},
-    pin_dir::{is_maps_dir, remove_pin_if_present, remove_tree},
+    pin_dir::{is_maps_dir, remove_tree},
 };
 
-/// The pins of counters that 0.5.0 converts. They show that the maps are those of an older version.
-const TOO_OLD_PINS: [&str; 3] = ["SERVICE_STATS", "VERDICTS", "LATER_VERDICTS"];
-/// The pin of a map that 0.5.0 creates, and that no program of this version uses.
-const UNUSED_PIN: &str = "SOCKETS";
+/// The pin by which the maps of older versions are recognized. [`lb_model::OLDEST_SUPPORTED_VERSION`] removes it.
+const TOO_OLD_PIN: &str = "SOCKETS";
 
-/// Moves the pinned maps to the directory of [`ABI_VERSION`]. Fails, and changes nothing, if they are too
-/// old. The caller must hold the lock of `pin_dir`.
-pub(crate) fn adopt_pinned_maps(pin_dir: &Path) -> Result<()> {
-    let (found, own) = (maps_dir(pin_dir), dirs::abi_dir(pin_dir, ABI_VERSION));
-    if TOO_OLD_PINS.iter().any(|pin| found.join(pin).exists()) {
-        return Err(DatapathError::PinsTooOld { path: found });
+/// Fails if `pin_dir` has maps that are too old to be taken over.
+pub(crate) fn refuse_too_old_maps(pin_dir: &Path) -> Result<()> {
+    let mut dirs = list_maps_dirs(pin_dir)?.into_iter();
+    match dirs.find(|dir| dir.join(TOO_OLD_PIN).exists()) {
+        Some(path) => Err(DatapathError::PinsTooOld { path }),
+        None => Ok(()),
     }
-    if found != own {
-        dirs::rename(&found, &own)?;
+}
+
+fn list_maps_dirs(pin_dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut dirs = Vec::new();
+    for entry in fs::read_dir(pin_dir).map_err(DatapathError::from_io_error(pin_dir))? {
+        dirs.push(entry.map_err(DatapathError::from_io_error(pin_dir))?.path());
     }
-    remove_pin_if_present(&own.join(UNUSED_PIN))
+    dirs.retain(|dir| is_maps_dir(dir));
+    Ok(dirs)
 }
 
 impl Datapath {
@@ -41,9 +45,8 @@ impl Datapath {
             dirs::resize_staging_dir(dir),
             dir.join(DISPATCHERS_DIR),
         ];
-        for entry in fs::read_dir(dir).map_err(DatapathError::from_io_error(dir))? {
-            let path = entry.map_err(DatapathError::from_io_error(dir))?.path();
-            if !own.contains(&path) && is_maps_dir(&path) {
+        for path in list_maps_dirs(dir)? {
+            if !own.contains(&path) {
                 remove_tree(&path, &mut Vec::new())?;
                 tracing::info!("removed {}, maps of another version", path.display());
             }

@@ -42,7 +42,7 @@ use std::{
 
 use lb_group::{
     election::MemberElectionState,
-    member::{ForwardingFeatures, MemberState, MembershipView},
+    member::{MemberState, MembershipView},
 };
 use lb_linux::timer::Timer;
 use tokio::{
@@ -147,8 +147,7 @@ impl Membership {
                     starting: true,
                     ..MemberElectionState::default()
                 },
-                // Peers decide by the features and the version whether they can work with this node.
-                forwarding_features: ForwardingFeatures::of_this_release(),
+                // Peers decide by the version whether they can work with this node.
                 version: Some(options.version.clone()),
                 ..MemberState::default()
             }),

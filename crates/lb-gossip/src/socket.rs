@@ -4,12 +4,12 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, SocketAddr, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use nix::sys::socket::{
@@ -20,13 +20,9 @@ use tokio::io::unix::AsyncFd;
 
 use super::{
     key::{GossipKeys, TAG_LEN},
-    options::MAX_MEMBERS,
     replay::ReplayGuard,
     segments::{self, MAX_BODY_LEN, Reassembly},
-    wire::{
-        self, AntiReplayTrailer, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message,
-        MissingTrailer,
-    },
+    wire::{self, AntiReplayTrailer, Envelope, FailureDetectorMessage, MAX_DATAGRAM_LEN, Message},
 };
 
 /// Size of the socket's send buffer. Datagrams for a powered-off node stay in the buffer until ARP
@@ -35,8 +31,6 @@ use super::{
 const SEND_BUFFER_BYTES: usize = 32 << 20;
 /// Size of the socket's receive buffer, which must hold the answers of all members at once.
 const RECEIVE_BUFFER_BYTES: usize = 2 << 20;
-/// Time for which a sender counts as too old after its last datagram without a trailer.
-const TOO_OLD_SENDER_MEMORY: Duration = Duration::from_secs(30);
 
 /// Counters of received, sent and dropped gossip messages.
 #[derive(Debug, Default)]
@@ -46,8 +40,6 @@ pub struct GossipCounters {
     sent_bytes: AtomicU64,
     rejected: AtomicU64,
     oversized: AtomicU64,
-    /// The time of the last authentic datagram without a trailer, by source.
-    too_old_senders: Mutex<BTreeMap<IpAddr, Instant>>,
 }
 
 /// A received gossip message whose HMAC tag has been verified, with its sender.
@@ -100,25 +92,6 @@ impl GossipCounters {
     /// Returns the number of messages that were not sent because they do not fit into a datagram.
     pub fn oversized_messages(&self) -> u64 {
         self.oversized.load(Ordering::Relaxed)
-    }
-
-    /// Returns the hosts that have the gossip key, but whose version is too old to become a member.
-    pub fn list_too_old_senders(&self) -> Vec<IpAddr> {
-        self.lock_too_old_senders().keys().copied().collect()
-    }
-
-    fn record_too_old_sender(&self, source: IpAddr) {
-        let mut senders = self.lock_too_old_senders();
-        // Such a datagram can be replayed from any address.
-        if senders.len() < MAX_MEMBERS {
-            senders.insert(source, Instant::now());
-        }
-    }
-
-    fn lock_too_old_senders(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Instant>> {
-        let mut senders = (self.too_old_senders.lock()).unwrap_or_else(PoisonError::into_inner);
-        senders.retain(|_, heard_at| heard_at.elapsed() < TOO_OLD_SENDER_MEMORY);
-        senders
     }
 
     fn increment_counter(counter: &AtomicU64) {
@@ -245,9 +218,6 @@ impl GossipSocket {
         Ok(opened.unwrap_or_else(|error| {
             tracing::debug!(%source, "ignoring a datagram: {error:#}");
             GossipCounters::increment_counter(&self.counters.rejected);
-            if error.is::<MissingTrailer>() {
-                self.counters.record_too_old_sender(source.ip());
-            }
             None
         }))
     }

@@ -5,7 +5,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use chitchat::{ChitchatMessage, Serializable};
 use lb_group::election::MemberElectionState;
 
 use super::*;
@@ -380,22 +379,6 @@ async fn agents_exchange_messages_by_node_name() {
     };
     sender.send(message_naming("b")).await.unwrap();
     assert_eq!(receiver.recv().await, Some(message_naming("a")));
-}
-
-#[test]
-fn a_host_that_has_the_key_but_sends_no_trailer_is_named_as_too_old() {
-    let a = TestNode::new("a", SECRET, &[]);
-    let message = ChitchatMessage::BadCluster.serialize_to_vec();
-    let counters = a.membership.gossip_counters();
-    for (rejected, source, key) in [(1, "127.0.0.2", &[7; 32][..]), (2, "127.0.0.3", SECRET)] {
-        let datagram = [&keys_of(key, None).compute_tag(&message)[..], &message].concat();
-        let socket = UdpSocket::bind((source, 0)).unwrap();
-        socket.send_to(&datagram, a.address).unwrap();
-        a.wait_until("rejection", |_| counters.rejected_datagrams() == rejected);
-    }
-    a.wait_until("only the host with the key is named", |_| {
-        counters.list_too_old_senders() == [std::net::IpAddr::from([127, 0, 0, 3])]
-    });
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! The format of the datagrams on the gossip port.
 //!
 //! ```text
-//! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ [flags (1)] │ trailer length (1) │ magic (4)
+//! HMAC tag (32) │ body │ kind (1) │ sender │ sent_at (8) │ echo (8) │ trailer length (1) │ magic (4)
 //! ```
 //!
-//! Gossip, challenges and segments have the flags. They say that the sender can reassemble segments, and
-//! 0.5.0 sends segments only to a peer that sets them.
+//! A receiver skips any further bytes before the trailer's length, so that another release can have more fields.
 
 use std::net::SocketAddr;
 
@@ -21,9 +20,6 @@ const MAGIC: [u8; 4] = *b"nru\x02";
 const MIN_COMPRESSED_LEN: usize = 400;
 /// The fastest regular compression level of zstd.
 const COMPRESSION_LEVEL: i32 = 1;
-
-/// The trailer flag with which a sender says that it can reassemble a message from several datagrams.
-const REASSEMBLES_SEGMENTS: u8 = 1;
 
 /// The codes of the message kinds. Released codes never change.
 mod kind {
@@ -124,11 +120,6 @@ pub struct Envelope<'a> {
     body: &'a [u8],
 }
 
-/// The error for a datagram without a trailer, as versions before 0.2.0 send it.
-#[derive(Debug, thiserror::Error)]
-#[error("no trailer")]
-pub(super) struct MissingTrailer;
-
 impl IncarnationHash {
     pub(super) fn for_member(id: &ChitchatId) -> Self {
         let digest: [u8; 32] = Sha256::digest(id.serialize_to_vec()).into();
@@ -181,16 +172,8 @@ pub(super) fn encode_trailer(kind: u8, trailer: AntiReplayTrailer, datagram: &mu
     trailer.sender.serialize(datagram);
     trailer.sent_at.serialize(datagram);
     trailer.echoed_timestamp.serialize(datagram);
-    datagram.extend(has_trailer_flags(kind).then_some(REASSEMBLES_SEGMENTS));
     datagram.push((datagram.len() - trailer_start) as u8);
     datagram.extend(MAGIC);
-}
-
-const fn has_trailer_flags(kind: u8) -> bool {
-    matches!(
-        kind,
-        kind::GOSSIP | kind::COMPRESSED_GOSSIP | kind::CHALLENGE | kind::SEGMENT
-    )
 }
 
 /// Appends the fields of a failure detector message to `datagram`, and returns the code of its message
@@ -223,7 +206,7 @@ impl<'a> Envelope<'a> {
     /// Splits the bytes that follow a datagram's HMAC tag into the message body and the anti-replay
     /// trailer.
     pub fn split_datagram(bytes: &'a [u8]) -> anyhow::Result<Self> {
-        let rest = bytes.strip_suffix(&MAGIC).ok_or(MissingTrailer)?;
+        let rest = bytes.strip_suffix(&MAGIC).context("no trailer")?;
         let (&trailer_len, rest) = rest.split_last().context("no trailer length")?;
         let body_len = rest.len().checked_sub(trailer_len.into());
         let (body, trailer) = rest.split_at(body_len.context("truncated trailer")?);
@@ -388,19 +371,23 @@ mod tests {
         for (message, body_and_kind) in controls.into_iter().chain(others) {
             let (datagram, trailer) = encode_with_test_trailer(&message);
             let hex: String = datagram.iter().map(|byte| format!("{byte:02x}")).collect();
-            let flags_and_length = match message {
-                Message::Control(_) | Message::Payload(_) => "18",
-                _ => "0119",
-            };
             let fields = "04c00002010b1f02010000000000000403000000000000";
-            assert_eq!(
-                hex,
-                format!("{body_and_kind}{fields}{flags_and_length}6e727502")
-            );
+            assert_eq!(hex, format!("{body_and_kind}{fields}186e727502"));
             let envelope = Envelope::split_datagram(&datagram).unwrap();
             assert_eq!(envelope.trailer, trailer);
             assert_eq!(envelope.decode_message().unwrap(), Some(message));
         }
+    }
+
+    #[test]
+    fn the_byte_of_flags_that_978c2df5_adds_to_a_trailer_is_skipped() {
+        let (mut datagram, trailer) = encode_with_test_trailer(&Message::Challenge);
+        let length_at = datagram.len() - MAGIC.len() - 1;
+        datagram[length_at] += 1;
+        datagram.insert(length_at, 1);
+        let envelope = Envelope::split_datagram(&datagram).unwrap();
+        assert_eq!(envelope.trailer, trailer);
+        assert_eq!(envelope.decode_message().unwrap(), Some(Message::Challenge));
     }
 
     proptest! {

@@ -80,7 +80,7 @@ pub use self::{
 };
 
 /// The oldest version from which a node can be upgraded in place, and with which it can be in a group.
-pub const OLDEST_SUPPORTED_VERSION: &str = "0.5.0";
+pub const OLDEST_SUPPORTED_VERSION: &str = "0.6.0";
 
 /// The services, nodes, address pools and advertisements that Naru should serve.
 ///

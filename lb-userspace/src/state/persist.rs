@@ -211,7 +211,11 @@ mod tests {
                 "192.168.56.102:7947".parse().expect("address"),
             )]),
             gue_capable_peers: BTreeSet::new(),
-            peer_features: [("nuc02".to_owned(), ForwardingFeatures::of_this_release())].into(),
+            peer_features: [(
+                "nuc02".to_owned(),
+                ForwardingFeatures::default().with_default_dsr(true),
+            )]
+            .into(),
             address_allocations: serde_json::from_str(
                 r#"{"clock": 2, "entries": {"default/web": {"generation": 1, "stamp": 2,
                     "addresses": ["10.0.0.9"], "pool": "first", "released": false}}}"#,

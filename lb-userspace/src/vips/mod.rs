@@ -521,7 +521,7 @@ impl Vips {
             forwarding_self_test_passed_by_vip: fitness
                 .filter_map(|(ip, fitness)| Some((ip, fitness.has_passed?)))
                 .collect(),
-            forwarding_features: ForwardingFeatures::of_this_release().with_default_dsr(
+            forwarding_features: ForwardingFeatures::default().with_default_dsr(
                 node.options.service_defaults.forwarding_mode == ForwardingMode::Dsr,
             ),
             interface_macs: macs.collect(),

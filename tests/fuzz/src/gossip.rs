@@ -30,8 +30,7 @@ fn check_gossip_datagram(bytes: &[u8]) {
     let trailer = envelope.trailer;
     let mut encoded = Vec::new();
     encode_message(&message, trailer, &mut encoded);
-    // The decoder does not need the byte of flags.
-    assert!(encoded.len() <= bytes.len() + 1);
+    assert!(encoded.len() <= bytes.len());
     let reopened = Envelope::split_datagram(&encoded).expect("a valid trailer");
     assert_eq!(reopened.trailer, trailer);
     if let Message::Payload(payload) = &message {

@@ -66,13 +66,13 @@ pub fn read_state(agent: &Agent) -> Value {
     serde_json::from_slice(&fs::read(dir.join("state.json")).unwrap()).unwrap()
 }
 
-/// Returns whether the state `new` contains every value of the state `old`. Extra fields,
-/// `generation` counters and the list `tunnels`, which repeats `features`, are ignored.
+/// Returns whether the state `new` contains every value of the state `old`. Extra fields and
+/// `generation` counters are ignored.
 pub fn contains_state(new: &Value, old: &Value) -> bool {
     match old.as_object() {
-        Some(fields) => fields.iter().all(|(name, old)| {
-            name == "generation" || name == "tunnels" || contains_state(&new[name], old)
-        }),
+        Some(fields) => fields
+            .iter()
+            .all(|(name, old)| name == "generation" || contains_state(&new[name], old)),
         None => new == old,
     }
 }

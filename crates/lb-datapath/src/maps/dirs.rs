@@ -20,17 +20,9 @@ use crate::{
     pin_dir::{create_private_dir, list_pins, remove_tree},
 };
 
-/// The number under which 0.5.0 pins the maps with `--preallocate-maps`. Their layouts are those of
-/// [`ABI_VERSION`], to which the next agent moves them.
-const PREALLOCATED_ABI_VERSION: u32 = 10;
-
 /// Returns the directory of the pinned maps that outlive the agent, and that the next agent reuses.
 pub fn maps_dir(pin_dir: &Path) -> PathBuf {
-    let preallocated = abi_dir(pin_dir, PREALLOCATED_ABI_VERSION);
-    match preallocated.exists() {
-        true => preallocated,
-        false => abi_dir(pin_dir, ABI_VERSION),
-    }
+    pin_dir.join(format!("v{ABI_VERSION}"))
 }
 
 /// Returns the directory of the maps that each agent process creates anew. They are pinned only so that
@@ -55,10 +47,6 @@ pub(crate) fn resize_staging_dir(pin_dir: &Path) -> PathBuf {
 /// Returns the path to which a resize renames its staging directory once the new maps are complete.
 pub(crate) fn committed_resize_dir(pin_dir: &Path) -> PathBuf {
     pin_dir.join("v3")
-}
-
-pub(crate) fn abi_dir(pin_dir: &Path, version: u32) -> PathBuf {
-    pin_dir.join(format!("v{version}"))
 }
 
 /// Commits a resize atomically, by renaming the directory of its new maps. If the agent dies
@@ -97,6 +85,6 @@ pub(crate) fn clean_up_after_previous_agent(pin_dir: &Path) -> Result<()> {
     create_private_dir(&own_dir)
 }
 
-pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
+fn rename(from: &Path, to: &Path) -> Result<()> {
     fs::rename(from, to).map_err(DatapathError::from_io_error(from))
 }

@@ -1,7 +1,7 @@
 //! The table of all maps. The BPF object declares their types, and says what they hold.
 //!
 //! To change the layout of a map that the next agent takes over, give its pin the next version, as in
-//! `VERDICTS-2`, and add a conversion to `upgrade/conversions.rs`. All other maps stay.
+//! `VERDICTS-2`, and let `upgrade.rs` convert the previous release's entries. All other maps stay.
 
 use std::{path::PathBuf, sync::Arc};
 

@@ -27,9 +27,6 @@ const REJOIN_HOLD_DOWN_KEY: &str = "held";
 const MAINTENANCE_KEY: &str = "maintenance";
 /// The gossip key of a member that runs with `--no-announce`.
 const NO_ANNOUNCE_KEY: &str = "no-announce";
-/// The gossip keys that every member sets. 0.5.0 neither pings a member without them, nor replicates
-/// connections to it, and ignores the subnets in its elections.
-const COMMON_KEYS: [&str; 3] = ["pings", "findings", "subnets"];
 const VERSION_KEY: &str = "version";
 const FEATURE_PREFIX: &str = "feature/";
 const MAC_PREFIX: &str = "mac/";
@@ -88,7 +85,7 @@ pub struct MemberState {
     pub vip_election_state: MemberElectionState,
     /// The reasons for the addresses that the member cannot serve, or for which it fails its self-test.
     pub obstacle_by_address: BTreeMap<IpAddr, Obstacle>,
-    /// The member's version and commit, as in `0.5.0 (683da25c)`.
+    /// The member's version and commit, as in `0.6.0 (978c2df5)`.
     pub version: Option<String>,
     /// The address allocations of Services that the member knows.
     pub address_allocations: GossipedAllocations,
@@ -155,7 +152,7 @@ impl MemberState {
 
     /// Encodes the state as gossip keys and values.
     pub fn to_key_values(&self) -> BTreeMap<String, String> {
-        let mut pairs = BTreeMap::from(COMMON_KEYS.map(|key| (key.to_owned(), String::new())));
+        let mut pairs = BTreeMap::new();
         if !self.vip_election_state.starting {
             pairs.insert(READY_KEY.to_owned(), String::new());
         }
@@ -438,7 +435,7 @@ mod tests {
     fn a_member_is_too_old_below_the_oldest_supported_version_or_without_one() {
         for (version, is_too_old) in [
             (None, true),
-            (Some("0.4.9 (683da25c)"), true),
+            (Some("0.5.0 (683da25c)"), true),
             (Some(OLDEST_SUPPORTED_VERSION), false),
             (Some(env!("CARGO_PKG_VERSION")), false),
             (Some("0.100.0-rc.1 (unknown)"), false),

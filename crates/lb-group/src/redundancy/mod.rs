@@ -89,7 +89,7 @@ enum Defect {
     Absent(Absence),
     FailsCheck,
     CannotServe,
-    /// The node gives no reason, as with 0.5.0. It may only be awaiting its first check results.
+    /// The node gives no reason. It may only be awaiting its first check results.
     Unexplained,
 }
 

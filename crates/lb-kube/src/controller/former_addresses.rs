@@ -14,7 +14,7 @@ use lb_source::{gateway::GatewayStatus, kubernetes};
 
 const CONDITION_TYPE: &str = "naru.dev/FormerAddresses";
 /// The start of the condition's message, which the addresses follow. Every word of the message that is an IP
-/// address counts, whatever the other words are. 0.5.0 reads only a message that starts like this.
+/// address counts, whatever the other words are.
 const MESSAGE_START: &str = "returns to the first of these that a pool offers again: ";
 /// The time after which a Service stays with the address that it has got instead. People have taken that
 /// address into use by then.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use lb_findings::{Finding, FindingId, ReportedFinding, Symptom};
-use lb_gossip::Membership;
 use lb_group::{
     member::MembershipView,
     redundancy::{Absence, AbsentNode},
@@ -118,12 +117,14 @@ impl GossipState {
                 );
             }
         }
-        findings.extend(self.list_too_old_nodes().map(|node| {
+        let members = self.other_members();
+        let too_old = members.filter(|(_, member)| member.state.is_too_old());
+        findings.extend(too_old.map(|(node, _)| {
             let cause = format!(
                 "node {node} runs a version before {OLDEST_SUPPORTED_VERSION}, which does not work with this one, \
                  so both may answer for the same address"
             );
-            Finding::new(FindingId::NodeTooOld, &node, cause).with_remedy(format!(
+            Finding::new(FindingId::NodeTooOld, node, cause).with_remedy(format!(
                 "run {OLDEST_SUPPORTED_VERSION} on all nodes before you upgrade further"
             ))
         }));
@@ -149,16 +150,6 @@ impl GossipState {
             ));
         }
         findings
-    }
-
-    /// Returns the names of the members whose version is too old, and the addresses of the hosts that
-    /// cannot even become members.
-    fn list_too_old_nodes(&self) -> impl Iterator<Item = String> {
-        let members = self.other_members();
-        let members = members.filter(|(_, member)| member.state.is_too_old());
-        let counters = self.membership.iter().map(Membership::gossip_counters);
-        let senders = counters.flat_map(|counters| counters.list_too_old_senders());
-        (members.map(|(name, _)| name.clone())).chain(senders.map(|ip| ip.to_string()))
     }
 
     fn report_stopped_agent(&self, name: &str) -> Finding {
@@ -293,7 +284,7 @@ mod tests {
             (gossip.membership_view.members).insert("nuc02".to_owned(), member);
             Vec::from_iter(gossip.list_findings(&source).iter().map(Finding::id))
         };
-        assert_eq!(list_ids_beside("0.2.0 (925797c)"), [FindingId::NodeTooOld]);
+        assert_eq!(list_ids_beside("0.5.0 (683da25c)"), [FindingId::NodeTooOld]);
         assert_eq!(list_ids_beside(OLDEST_SUPPORTED_VERSION), []);
     }
 

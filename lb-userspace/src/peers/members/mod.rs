@@ -74,7 +74,7 @@ impl GossipState {
     pub(crate) fn new(options: &Options, persisted: &PersistedState) -> Self {
         // A state file without `features` may have the list of peers that accept GUE.
         let implied = persisted.gue_capable_peers.iter().cloned();
-        let implied = implied.map(|name| (name, ForwardingFeatures::of_this_release()));
+        let implied = implied.map(|name| (name, ForwardingFeatures::default()));
         Self {
             node_name: options.node_name.clone(),
             options: options.gossip.clone(),

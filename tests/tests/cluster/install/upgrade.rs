@@ -22,7 +22,7 @@ fn the_manifests_of_the_latest_release_are_upgraded_in_place_without_a_failed_re
     let kube = &KubeCluster::start(KubeOptions {
         installs_naru: false,
         pullable_naru: PullableNaru::Release {
-            tag: "0.5.0",
+            tag: "0.6.0",
             program: release.join("naru"),
         },
         ..default_options()
@@ -71,12 +71,12 @@ fn the_manifests_of_the_latest_release_are_upgraded_in_place_without_a_failed_re
     );
     assert_eq!(images.matches("naru.invalid/naru:").count(), 3);
     assert!(
-        !images.split(' ').any(|image| image.ends_with(":0.5.0")),
+        !images.split(' ').any(|image| image.ends_with(":0.6.0")),
         "{images}"
     );
     assert_eq!(read_kept_values(), kept);
     expect(kube, "naru uninstall", 1, "Bring kube-proxy back first");
-    assert_no_request_failed(kube, "upgrade from 0.5.0", load);
+    assert_no_request_failed(kube, "upgrade from 0.6.0", load);
 
     // A program with another content is another version.
     run_on_workstation(kube, "cp naru next && echo >> next");

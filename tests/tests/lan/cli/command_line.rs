@@ -216,9 +216,9 @@ fn the_pins_of_a_version_that_is_too_old_are_refused_and_keep_forwarding() {
     assert_round_robin(&scene.udp_responders(20_010..20_020), scene.pods());
     scene.agent.stop().unwrap();
     let maps = lb_datapath::maps_dir(scene.agent.pin_dir());
-    std::fs::rename(maps.join("VERDICTS-2"), maps.join("VERDICTS")).unwrap();
+    std::fs::rename(maps.join("VERDICTS-2"), maps.join("SOCKETS")).unwrap();
     let refusal = format!("{:#}", scene.agent.restart().unwrap_err());
-    assert_contains_all(&refusal, &["a version before 0.5.0", "naru detach"]);
+    assert_contains_all(&refusal, &["a version before 0.6.0", "naru detach"]);
     assert_round_robin(&scene.udp_responders(20_000..20_010), scene.pods());
     scene.agent.detach().unwrap();
     scene.agent.restart().unwrap();
