@@ -33,8 +33,9 @@ pub(crate) async fn create_or_update_address_pool(
     let client = cluster.client().await?;
     let namespace = namespace.unwrap_or_else(|| client.default_namespace().to_owned());
     let mut note = Note::read(client.clone(), &namespace, NOTE_KEY).await;
+    let text = format_note(addresses);
     if !addresses.is_empty() {
-        if note.text() == addresses.join(",") {
+        if note.text() == text {
             tracing::info!(
                 "the pool {NAME} stays as it is, edited or deleted, until --addresses changes"
             );
@@ -42,10 +43,14 @@ pub(crate) async fn create_or_update_address_pool(
             apply_objects(&client, &namespace, addresses).await;
         }
     }
-    while note.write(addresses.join(",")).await {
+    while note.write(text.clone()).await {
         sleep(RETRY_INTERVAL).await;
     }
     Ok(())
+}
+
+fn format_note(addresses: &[String]) -> String {
+    addresses.join(",")
 }
 
 /// Creates an IPAddressPool with `addresses` and an L2Advertisement for it, or updates those that were made
@@ -92,4 +97,27 @@ async fn apply_unless_made_for_same_value(
     api.patch(NAME, &params, &Patch::Apply(object)).await?;
     tracing::info!("applied {kind} {NAME}");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::ConfigMap;
+
+    use super::*;
+
+    #[test]
+    fn the_addresses_that_978c2df5_has_applied_count_as_unchanged() {
+        let addresses = ["192.168.56.20-192.168.56.23", "192.168.56.28/31"].map(str::to_owned);
+        let stored = include_str!("../../../tests/formats/stored/978c2df5/configmap.json");
+        let map: ConfigMap = serde_json::from_str(stored).unwrap();
+        assert_eq!(map.data.unwrap()[NOTE_KEY], format_note(&addresses));
+
+        let stored = include_str!("../../../tests/formats/stored/978c2df5/pool.json");
+        let stored: DynamicObject = serde_json::from_str(stored).unwrap();
+        let [_, (_, pool)] = default_pool::build_objects(&addresses);
+        assert_eq!(
+            read_applied_addresses(&stored.metadata),
+            read_applied_addresses(&pool.metadata)
+        );
+    }
 }

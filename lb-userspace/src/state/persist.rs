@@ -317,7 +317,7 @@ mod tests {
         let stored_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/formats/stored");
         let mut keys = BTreeSet::new();
         for commit in [
-            "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342",
+            "4b4955e", "dfde454", "93d2f48", "925797c", "38a2209", "6483342", "978c2df5",
         ] {
             let bytes = fs::read(stored_dir.join(commit).join(STATE_FILE)).unwrap();
             let state: PersistedState = serde_json::from_slice(&bytes).expect(commit);

@@ -207,6 +207,23 @@ mod tests {
     }
 
     #[test]
+    fn a_gateway_returns_to_the_addresses_that_978c2df5_has_noted() {
+        let stored = include_str!("../../../../tests/formats/stored/978c2df5/gateway.json");
+        for (range, address) in [
+            ("192.168.56.10-192.168.56.69", "192.168.56.21"),
+            ("192.168.56.30-192.168.56.69", "192.168.56.40"),
+            ("192.168.56.50-192.168.56.69", "192.168.56.60"),
+        ] {
+            let mut gateway: Value = serde_json::from_str(stored).unwrap();
+            // A Gateway returns only for a week.
+            for condition in gateway["status"]["conditions"].as_array_mut().unwrap() {
+                condition["lastTransitionTime"] = json!(Time(Timestamp::now()));
+            }
+            assert_eq!(reconcile(&mut gateway, &[("naru", range)]), address);
+        }
+    }
+
+    #[test]
     fn a_gateway_does_not_return_to_a_pool_that_it_has_left_or_to_another_controllers_address() {
         let pools = [("a", "192.0.2.10/31"), ("b", "192.0.2.20/31")];
         let mut gateway = build_gateway();

@@ -35,11 +35,7 @@ impl NotedPools {
         if self.0.text().is_empty() {
             return Vec::new();
         }
-        let mut pools: Vec<IpAddressPool> =
-            serde_json::from_str(self.0.text()).unwrap_or_else(|error| {
-                tracing::warn!("the note `{KEY}` is damaged, and ignored: {error}");
-                Vec::new()
-            });
+        let mut pools = parse_note(self.0.text());
         let resource = ApiResource::erase::<CustomResourceDefinition>(&());
         let api = Api::<DynamicObject>::all_with(client, &resource);
         loop {
@@ -81,6 +77,13 @@ impl NotedPools {
     }
 }
 
+fn parse_note(text: &str) -> Vec<IpAddressPool> {
+    serde_json::from_str(text).unwrap_or_else(|error| {
+        tracing::warn!("the note `{KEY}` is damaged, and ignored: {error}");
+        Vec::new()
+    })
+}
+
 /// Returns whether the definition under which `pool` was made is being deleted, or has been replaced.
 fn has_lost_definition(pool: &ObjectMeta, definition: &ObjectMeta) -> bool {
     definition.deletion_timestamp.is_some()
@@ -89,7 +92,9 @@ fn has_lost_definition(pool: &ObjectMeta, definition: &ObjectMeta) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::{apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp};
+    use k8s_openapi::{
+        api::core::v1::ConfigMap, apimachinery::pkg::apis::meta::v1::Time, jiff::Timestamp,
+    };
 
     use super::*;
 
@@ -98,6 +103,19 @@ mod tests {
             creation_timestamp: Some(Time(Timestamp::from_second(second).unwrap())),
             ..ObjectMeta::default()
         }
+    }
+
+    #[test]
+    fn the_pools_that_978c2df5_has_noted_are_read() {
+        let stored = include_str!("../../../../tests/formats/stored/978c2df5/configmap.json");
+        let map: ConfigMap = serde_json::from_str(stored).unwrap();
+        assert_eq!(map.metadata.name.unwrap(), crate::controller::notes::NAME);
+        let text = &map.data.unwrap()[KEY];
+        let pools = parse_note(text);
+        assert_eq!(pools[0].spec.addresses, ["192.168.56.60/30"]);
+        assert!(!has_lost_definition(&pools[0].metadata, &created_at(0)));
+        let expected: serde_json::Value = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::json!(pools), expected);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::errors::{is_forbidden_or_not_found, is_not_found};
 
 /// `deploy/controller-rbac.yaml` refers to the same name.
-const NAME: &str = "naru-controller";
+pub(super) const NAME: &str = "naru-controller";
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One entry of the ConfigMap.

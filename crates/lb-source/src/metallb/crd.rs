@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_definitions_keep_every_field_that_dfde454_has_installed() {
+    fn the_definitions_keep_every_field_that_a_release_has_installed() {
         let list_all_fields = |yaml: &str| {
             let mut fields = BTreeSet::new();
             for crd in serde_saphyr::from_multiple::<Value>(yaml).unwrap() {
@@ -178,12 +178,14 @@ mod tests {
             }
             fields
         };
-        let stored = include_str!("../../../../tests/formats/stored/dfde454/crds.yaml");
-        let (stored, current) = (
-            list_all_fields(stored),
-            list_all_fields(&metallb_crds_yaml().unwrap()),
-        );
-        assert!(stored.len() > 100, "{stored:?}");
-        assert_eq!(&stored - &current, BTreeSet::new());
+        let current = list_all_fields(&metallb_crds_yaml().unwrap());
+        for stored in [
+            include_str!("../../../../tests/formats/stored/dfde454/crds.yaml"),
+            include_str!("../../../../tests/formats/stored/978c2df5/crds.yaml"),
+        ] {
+            let stored = list_all_fields(stored);
+            assert!(stored.len() > 100, "{stored:?}");
+            assert_eq!(&stored - &current, BTreeSet::new());
+        }
     }
 }

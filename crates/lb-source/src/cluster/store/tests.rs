@@ -170,11 +170,16 @@ fn a_restarted_agent_knows_the_last_valid_version_unless_the_object_was_created_
 }
 
 #[test]
-fn the_objects_that_38a2209_has_saved_replace_their_invalid_versions() {
-    let state_dir = crate::tests::build_state_dir("38a2209/last-valid-of-cluster");
+fn the_objects_that_a_release_has_saved_replace_their_invalid_versions() {
+    assert_saved_objects_are_restored("38a2209", "IPAddressPool naru-system/lan");
+    assert_saved_objects_are_restored("978c2df5", "IPAddressPool naru-system/naru");
+}
+
+fn assert_saved_objects_are_restored(commit: &str, pool_name: &str) {
+    let state_dir = crate::tests::build_state_dir(&format!("{commit}/last-valid-of-cluster"));
     let copies = crate::saved::SavedCopies::new("the cluster".to_owned(), state_dir.path());
     let saved: Value = serde_json::from_str(&copies.read_text().unwrap()).unwrap();
-    let valid = ["Service default/web", "IPAddressPool naru-system/lan"].map(|key| &saved[key]);
+    let valid = ["Service default/web", pool_name].map(|key| &saved[key]);
     let translate = |[service, pool]: [Value; 2]| {
         let mut store = empty_store();
         store.services.apply_event(apply_event(service));
