@@ -87,8 +87,7 @@ fn every_flag_default_exit_code_and_json_field_of_the_release_is_kept() {
     let mut compared = 0;
     for subcommand in subcommands {
         let [old, new] = run_both(&format!("{subcommand} --help"));
-        let new_help = stdout_text(&new);
-        let new = parse_flags(&new_help);
+        let new = parse_flags(&stdout_text(&new));
         for (flag, mut properties) in parse_flags(&stdout_text(&old)) {
             compared += 1;
             // A command that does not use a directory accepts its flag without listing it.
@@ -102,21 +101,14 @@ fn every_flag_default_exit_code_and_json_field_of_the_release_is_kept() {
                 !new.get(&flag)
                     .is_some_and(|new| new.contains(&format!("{property}s")))
             });
-            // The new help may describe a flag's values in prose instead of listing them.
-            let lists_values = |properties: &BTreeSet<String>| {
-                properties
-                    .iter()
-                    .any(|property| property.starts_with("value "))
-            };
-            if !new.get(&flag).is_some_and(lists_values) {
-                let (_, text) = new_help
-                    .split_once(&format!("  {flag} "))
-                    .unwrap_or_default();
-                let paragraph = text.split("\n\n").next().unwrap_or_default();
-                let is_named = |value: &str| paragraph.contains(value);
-                properties
-                    .retain(|property| !property.strip_prefix("value ").is_some_and(is_named));
-            }
+            // The new help need not list a value that the command accepts.
+            properties.retain(|property| {
+                property.strip_prefix("value ").is_none_or(|value| {
+                    let line = format!("{subcommand} {flag}={value} --help");
+                    new.get(&flag).is_some_and(|new| new.contains(property))
+                        || !run_cli(&testbed, &naru_binary(), &line).status.success()
+                })
+            });
             if CHANGED_DEFAULTS.contains(&flag.as_str()) {
                 properties.retain(|property| !property.starts_with("default"));
             }
