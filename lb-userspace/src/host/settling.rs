@@ -1,7 +1,7 @@
 //! Delays the clsact filters on new veths and bridge ports. Performs no I/O.
 //!
-//! Whoever creates such a device may still add an ingress qdisc, as the `bandwidth` CNI plugin does, and fails if a clsact
-//! qdisc is there.
+//! The CNI plugin `bandwidth` or a hypervisor may add an ingress qdisc just after it has created the device. That fails
+//! if the device already has a clsact qdisc.
 
 use std::{
     collections::BTreeMap,

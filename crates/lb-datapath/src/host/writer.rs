@@ -46,21 +46,21 @@ impl HostWriter {
         use HostPart::*;
         let last = mem::take(&mut self.plan);
         let is_first_attach = last.interfaces == Planned::Keep && plan.interfaces != Planned::Keep;
-        let end_point = self.select(
+        let end_point = self.select_part(
             FirewallEndPoint,
             &plan.firewall_end_point,
             &last.firewall_end_point,
         );
-        let interfaces = self.select(Interfaces, &plan.interfaces, &last.interfaces);
-        let ports = self.select(BridgePorts, &plan.bridge_ports, &last.bridge_ports);
-        let pods = self.select(Pods, &plan.pods, &last.pods);
-        let cgroup = self.select(Sockets, &plan.socket_cgroup, &last.socket_cgroup);
+        let interfaces = self.select_part(Interfaces, &plan.interfaces, &last.interfaces);
+        let ports = self.select_part(BridgePorts, &plan.bridge_ports, &last.bridge_ports);
+        let pods = self.select_part(Pods, &plan.pods, &last.pods);
+        let cgroup = self.select_part(Sockets, &plan.socket_cgroup, &last.socket_cgroup);
 
         // 1. A device loses the programs of its former role before it gets those of another.
-        if self.begin(Removals, plan != last) {
+        if self.begin_part(Removals, plan != last) {
             let devices = PlannedDevices::collect(&plan);
             (datapath.links.own_tc_hooks).retain(|hook| devices.may_keep(hook.role, hook.ifindex));
-            self.record(Removals, remove_unplanned(&datapath.options.pin_dir, &plan));
+            self.record_result(Removals, remove_unplanned(&datapath.options.pin_dir, &plan));
         }
 
         // 2. The end point exists before a program can ask the firewall.
@@ -71,26 +71,27 @@ impl HostWriter {
         // 3. The maps describe the devices before any program runs on one. They are empty in a new agent.
         if let Some(interfaces) = interfaces {
             let services = &mut datapath.services;
-            self.record(
+            self.record_result(
                 Interfaces,
                 services.set_attached_vlans(&interfaces.attached_vlans),
             );
-            self.record(
+            self.record_result(
                 Interfaces,
                 services.set_interfaces_with_own_routing(&interfaces.with_own_routing),
             );
         }
-        let ports = ports
-            .filter(|ports| self.record(BridgePorts, datapath.services.set_bridge_ports(ports)));
+        let ports = ports.filter(|ports| {
+            self.record_result(BridgePorts, datapath.services.set_bridge_ports(ports))
+        });
         if let Some(pods) = pods {
             let written = self.pods.write_maps(pods, datapath);
-            self.record(Pods, written);
+            self.record_result(Pods, written);
         }
 
         // 4. The interfaces translate the replies, so they come before the ports and veths, which translate requests.
         if let Some(interfaces) = interfaces {
             if is_first_attach {
-                self.record(Interfaces, datapath.copy_flows_of_interrupted_resize());
+                self.record_result(Interfaces, datapath.copy_flows_of_interrupted_resize());
             }
             let failures = self.interfaces.attach_all(interfaces, datapath);
             self.failures.extend(failures);
@@ -125,13 +126,13 @@ impl HostWriter {
         }
 
         // 7. The neighbours take a dump of their table, for which nothing else should wait.
-        if self.begin(Neighbours, plan.neighbours != last.neighbours) {
+        if self.begin_part(Neighbours, plan.neighbours != last.neighbours) {
             let resolved = netlink.keep_neighbours_resolved(&plan.neighbours).await;
             let describe = |error| {
                 let error = format_error_chain(error);
                 format!("no packets are forwarded to a node by DSR: {error}")
             };
-            self.record(Neighbours, resolved.map_err(describe));
+            self.record_result(Neighbours, resolved.map_err(describe));
         }
         self.failures.retain(|failure| match failure.part {
             Setting(setting) => plan.settings.contains(&setting),
@@ -182,7 +183,7 @@ impl HostWriter {
     }
 
     /// Returns whether `part` must be written, and then forgets its failures.
-    fn begin(&mut self, part: HostPart, has_changed: bool) -> bool {
+    fn begin_part(&mut self, part: HostPart, has_changed: bool) -> bool {
         let must_write = self.due.remove(&part) || has_changed;
         if must_write {
             self.failures.retain(|failure| failure.part != part);
@@ -191,18 +192,18 @@ impl HostWriter {
     }
 
     /// Returns the `wanted` state of `part`, if it is known and must be written.
-    fn select<'a, T: PartialEq>(
+    fn select_part<'a, T: PartialEq>(
         &mut self,
         part: HostPart,
         wanted: &'a Planned<T>,
         last: &Planned<T>,
     ) -> Option<&'a T> {
-        self.begin(part, wanted != last)
+        self.begin_part(part, wanted != last)
             .then(|| wanted.as_known())?
     }
 
     /// Returns whether the step has succeeded.
-    fn record(&mut self, part: HostPart, result: Result<(), impl ToString>) -> bool {
+    fn record_result(&mut self, part: HostPart, result: Result<(), impl ToString>) -> bool {
         let failure = result
             .err()
             .map(|error| HostFailure::temporary(part, error));
@@ -220,13 +221,13 @@ impl HostWriter {
             let error = format_error_chain(error);
             format!("this kernel has neither netfilter BPF links nor nftables' `socket`: {error}")
         });
-        self.record(HostPart::FirewallEndPoint, attached);
+        self.record_result(HostPart::FirewallEndPoint, attached);
     }
 
     fn write_setting(&mut self, setting: HostSetting, last: &HostPlan, datapath: &Datapath) {
         let part = HostPart::Setting(setting);
-        if self.begin(part, !last.settings.contains(&setting)) {
-            self.record(part, write_setting(setting, &datapath.options.pin_dir));
+        if self.begin_part(part, !last.settings.contains(&setting)) {
+            self.record_result(part, write_setting(setting, &datapath.options.pin_dir));
         }
     }
 
@@ -255,7 +256,7 @@ impl HostWriter {
             return;
         }
         let result = match (
-            self.select(part, &plan.question_routes, &last.question_routes),
+            self.select_part(part, &plan.question_routes, &last.question_routes),
             plan.question_routes.as_known(),
         ) {
             (Some(routes), _) => routes.sync_routes_and_rules(),

@@ -77,10 +77,10 @@ impl FirewallQuestions {
             Predecessor::NotAsking
         };
         let is_asking = !options.datapath.serves_api_server;
-        Self::succeed(predecessor, is_asking.then_some(last_stage))
+        Self::with_predecessor(predecessor, is_asking.then_some(last_stage))
     }
 
-    fn succeed(predecessor: Predecessor, last_stage: Option<FilterStage>) -> Self {
+    fn with_predecessor(predecessor: Predecessor, last_stage: Option<FilterStage>) -> Self {
         Self {
             last_stage,
             job: CheckJob::default(),

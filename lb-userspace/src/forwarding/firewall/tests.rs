@@ -24,7 +24,7 @@ fn compile_maps(scope: Option<FirewallScope>) -> AppliedState {
 
 /// Describes the plans and the maps of a start in the order of the reconciles, on a host whose rules `may_stop` clients.
 fn describe_start(last_stage: FilterStage, predecessor: Predecessor, may_stop: bool) -> String {
-    let mut questions = FirewallQuestions::succeed(predecessor, Some(last_stage));
+    let mut questions = FirewallQuestions::with_predecessor(predecessor, Some(last_stage));
     questions.reviewed.effects.may_stop = may_stop;
     let mut applied = match predecessor {
         Predecessor::Absent => AppliedState::from_pinned_maps(MapImage::default()),
