@@ -27,7 +27,9 @@ use lb_common::{
         OFFLOAD_REQUEST_RING_BYTES,
     },
     filter,
-    firewall::{MAX_TICKETS, Ticket, TicketKey},
+    firewall::{
+        Entrance, MAX_QUESTION_ENTRIES, MAX_TICKETS, QuestionPlan, Questions, Ticket, TicketKey,
+    },
     flow,
     internal::MAX_NODE_ADDRESSES,
     neighbour::{self, NeighbourReport},
@@ -197,6 +199,10 @@ guarded_maps! {
     FRAGMENTS: LruHashMap<Tuple, u64, MAX_FRAGMENTED_PACKETS>;
     /// The recent questions to the host's firewall, and their answers.
     TICKETS: LruHashMap<TicketKey, Ticket, MAX_TICKETS>;
+    /// The frontends and interfaces whose clients do not all get the ordinary question.
+    QUESTION_PLANS: LpmTrie<Entrance, QuestionPlan, MAX_QUESTION_ENTRIES>;
+    /// The lists of client networks that those plans name. A list's number stands in place of the service's index.
+    QUESTION_CLIENTS: LpmTrie<ServiceClient, Questions, MAX_QUESTION_ENTRIES>;
     /// The per-CPU counters for each hook and verdict.
     VERDICTS: PerCpuArray<VerdictCount, { Verdict::COUNTERS }>;
     /// The packet, byte and flow counters that all CPUs share, by [`CounterId`]. They are used for the

@@ -7,6 +7,7 @@ use crate::{
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     config::HOST_CACHE_LEN,
     eviction::PORT_HOLDS,
+    firewall::RefusedContainer,
     hook_probe::{MAX_PENDING_PROBES, PendingProbe},
     next_hop, offload,
     retry::RecentFailures,
@@ -51,6 +52,8 @@ pub struct AgentBlock {
     /// The services that have refused a client because they have no backend, each as its index plus one. The
     /// agent takes them every second.
     pub refusing_services: [u64; REFUSING_SERVICES_LEN],
+    /// A container that the host's firewall has refused. The agent takes it every second.
+    pub refused_container: RefusedContainer,
     /// The result of the last dry run.
     pub trace: DryRunTrace,
 }

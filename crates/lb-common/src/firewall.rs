@@ -13,19 +13,28 @@
 //! to an `ifb` device, nor the receive packet steering (RPS) of a bridge.
 //!
 //! The end point is a netfilter BPF link. A kernel without those gets a table of nftables, whose `socket` expressions
-//! run an `sk_lookup` program. `nft flush ruleset` removes that table, so it also reports the start of each question,
-//! and a question whose start was not reported counts as admitted.
+//! run an `sk_lookup` program. `nft flush ruleset` removes that table, and nobody is admitted until it is back. The table
+//! also reports the start of each question, so that such a client does not count as refused. The table can report only
+//! TCP and UDP. So it notes an admitted SCTP question in a set, and a further clone, made a datagram, *inquires* about it.
+//!
+//! In a cluster, a question ends before DNAT. If a ban behind DNAT may concern the client, a second clone precedes the
+//! held copy, and becomes the *forward question*: it has the address of a pod on another node, and ends in FORWARD. The
+//! table cannot report from there, so it keeps conntrack off that question, and TC egress ends it.
 
 use core::net::Ipv4Addr;
 
-use crate::{Addr, Family, Port, Tuple, flow::count_ticks_since, hash};
+use crate::{Addr, Family, Frontend, Port, Protocol, Tuple, flow::count_ticks_since, hash};
 
 /// The capacity of `TICKETS`, which is far more than the backlogs of a busy host hold.
 pub const MAX_TICKETS: usize = 8192;
 /// The bit of `skb->tc_index` in a question and in its held copy.
 pub const TC_INDEX_FLAG: u16 = 1 << 10;
-/// The `skb->priority` by which the table recognises a question, because nftables cannot read `tc_index`.
-pub const QUESTION_PRIORITY: u32 = 0x6e61_0001;
+/// The capacity of `QUESTION_PLANS` and of `QUESTION_CLIENTS`. Both take memory only for their entries.
+pub const MAX_QUESTION_ENTRIES: usize = 1 << 18;
+/// The `skb->priority` by which the table recognises a forward question.
+pub const FORWARD_QUESTION_PRIORITY: u32 = 0x6e61_0003;
+/// The `skb->priority` by which the table recognises an inquiry about an SCTP question.
+pub const SCTP_INQUIRY_PRIORITY: u32 = 0x6e61_0004;
 /// The type of service or traffic class of a question for a virtual IP. The host delivers only such packets
 /// locally, so the address stays remote for ARP, for the host's own clients and for the check of martians. No
 /// DSCP with these low bits is assigned (RFC 2474, pool 2).
@@ -37,6 +46,89 @@ pub const HIDDEN_CANARY: Ipv4Addr = Ipv4Addr::new(247, 77, 0, 1);
 pub const DIGEST_FACTOR: u32 = 0x61c8_8647;
 /// The ticks for which a ticket admits the repeats of its SYN, so that a retry costs no second unit of a rate limit.
 const ADMISSION_TICKS: u32 = 4;
+
+/// The bit of a ticket's tick that says that the forward question has been asked.
+pub const FORWARD_FLAG: u32 = 1 << 31;
+
+/// The agents that may ask one host's firewall at the same time. Each has a table and routes of its own.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Asker {
+    /// The agent of the host's or the cluster's services.
+    #[default]
+    Services,
+    /// The agent of the API server's address.
+    ApiServer,
+}
+
+impl Asker {
+    /// Returns the agent whose programs are loaded with this setting.
+    #[inline(always)]
+    pub const fn new(serves_api_server: bool) -> Self {
+        match serves_api_server {
+            true => Self::ApiServer,
+            false => Self::Services,
+        }
+    }
+
+    /// Returns the `skb->priority` by which the table recognises a question, because nftables cannot read `tc_index`.
+    #[inline(always)]
+    pub const fn question_priority(self) -> u32 {
+        0x6e61_0001 + self as u32
+    }
+}
+
+/// The questions that are asked about a client.
+#[repr(transparent)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Questions(u32);
+
+impl Questions {
+    /// No question, because a rule that matches the client would spoil it.
+    pub const NONE: Self = Self(0);
+    /// The ordinary question.
+    pub const FIRST: Self = Self(1);
+    /// The ordinary question, and then the forward question.
+    pub const FIRST_AND_FORWARD: Self = Self(2);
+}
+
+/// A frontend and the interface on which its client arrives: the key of `QUESTION_PLANS`.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Entrance {
+    /// The key in `FRONTENDS`.
+    pub frontend: Frontend,
+    /// The index of the interface with the program, or that of a container's bridge.
+    pub ifindex: u32,
+}
+
+impl Entrance {
+    /// The prefix length of each key. The map is a trie only because a hash map would allocate all its buckets.
+    pub const PREFIX_LEN: u32 = 8 * size_of::<Self>() as u32;
+}
+
+/// The questions about the clients of an [`Entrance`]. Without a plan, each gets [`Questions::FIRST`].
+#[repr(C)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct QuestionPlan {
+    /// The number of the list in `QUESTION_CLIENTS` that names the questions of each network.
+    pub client_list: u32,
+    /// The destination of the forward question.
+    pub pod: Addr,
+    /// The port of that pod, or 0 for the port that the client has asked for.
+    pub pod_port: Port,
+    /// The `skb->mark` of the forward question.
+    pub mark: u16,
+}
+
+/// A container's packet that the firewall has refused. The program fills it only while it is free.
+#[repr(C)]
+#[derive(Clone, Copy, Debug)]
+pub struct RefusedContainer {
+    /// The index of the container's bridge or veth, or 0 while the entry is free.
+    pub ifindex: u64,
+    /// The packet's addresses and ports.
+    pub tuple: Tuple,
+}
 
 /// The key of `TICKETS`: half of the tuple's hash. A question has it as `skb->hash`, which outlasts a DNAT.
 #[repr(transparent)]
@@ -56,13 +148,26 @@ pub const fn decode_start_report(reported: &Tuple) -> Tuple {
 /// the destination is inverted. That address is not the host's, so no client's packet causes the same lookup.
 #[inline(always)]
 pub const fn decode_end_report(reported: &Tuple) -> Tuple {
-    const FIRST_BYTE: u32 = u32::from_ne_bytes([0xff, 0, 0, 0]);
-    let (mut tuple, [a, b, c, d]) = (*reported, reported.dst.words());
-    tuple.dst = Addr::from_words(match reported.family() {
-        Family::V4 => [a, b, c, d ^ FIRST_BYTE],
-        Family::V6 => [a ^ FIRST_BYTE, b, c, d],
-    });
+    invert_start_of_destination(reported, [0xff, 0, 0, 0])
+}
+
+/// Does the work of [`decode_end_report`] for the inquiry about an SCTP question, in which the table inverts two bytes.
+#[inline(always)]
+pub const fn decode_end_report_of_sctp(reported: &Tuple) -> Tuple {
+    let mut tuple = invert_start_of_destination(reported, [0xff, 0xff, 0, 0]);
+    tuple.protocol = Protocol::Sctp as u8;
     tuple
+}
+
+#[inline(always)]
+const fn invert_start_of_destination(tuple: &Tuple, mask: [u8; 4]) -> Tuple {
+    let (mut inverted, [a, b, c, d]) = (*tuple, tuple.dst.words());
+    let mask = u32::from_ne_bytes(mask);
+    inverted.dst = Addr::from_words(match tuple.family() {
+        Family::V4 => [a, b, c, d ^ mask],
+        Family::V6 => [a ^ mask, b, c, d],
+    });
+    inverted
 }
 
 /// Returns 16 bits that stand for an address. The netfilter program computes the same from the words in a packet.
@@ -83,11 +188,12 @@ pub const fn digest_address(address: &Addr) -> u16 {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
-    /// One of the three constants of this type. The netfilter program relies on the places of the first two fields.
+    /// One of the three constants of this type. The netfilter program relies on the places of the first three fields.
     pub state: u16,
     /// Until the admission, the [`digest_address`] of the destination. Afterwards, the number of the flow's datagrams
     /// that wait in the backlog, once there is more than the first.
     note: u16,
+    /// 31 bits of the tick, and [`FORWARD_FLAG`].
     issued_at_tick: u32,
     /// The bits of the tuple's hash that the key lacks.
     pub tuple_check: u32,
@@ -102,8 +208,14 @@ pub enum Admission {
     Forward,
     /// The packet is a held copy whose question was dropped or rejected.
     Refuse,
+    /// The packet is a held copy whose question has found no table, or is of SCTP.
+    Unheard,
     /// The packet must become a question.
     Ask,
+    /// The packet is the clone for the forward question.
+    AskForward,
+    /// The packet must wait behind the forward question of its flow.
+    Hold,
     /// The key belongs to an open question about another tuple, whose answer must not admit this one.
     Clash,
 }
@@ -128,7 +240,7 @@ impl Ticket {
         let ticket = Self {
             state: Self::ASKED,
             note: digest_address(&tuple.dst),
-            issued_at_tick: now,
+            issued_at_tick: now & !FORWARD_FLAG,
             tuple_check: (hash >> 32) as u32,
             sequence_number,
         };
@@ -164,6 +276,24 @@ impl Ticket {
         self.note = !self.note;
     }
 
+    /// Records that the clone for the forward question to `pod` has arrived. Returns whether to ask it, which is in vain
+    /// after a refusal.
+    #[inline(always)]
+    pub const fn begin_forward_question(&mut self, pod: &Addr) -> bool {
+        self.issued_at_tick |= FORWARD_FLAG;
+        let is_admitted = self.state == Self::ADMITTED;
+        if is_admitted {
+            (self.state, self.note) = (Self::ASKED, !digest_address(pod));
+        }
+        is_admitted
+    }
+
+    /// Returns whether the state is that of the forward question.
+    #[inline(always)]
+    pub const fn is_about_forward(&self) -> bool {
+        self.issued_at_tick & FORWARD_FLAG != 0
+    }
+
     /// Records that an admitted flow's datagram joins the held copy of its first in the backlog.
     #[inline(always)]
     pub const fn count_held_datagram(&mut self) {
@@ -188,7 +318,12 @@ impl Ticket {
 
     /// Decides about the packet for which this ticket was made, given the one that is `stored` under its key.
     #[inline(always)]
-    pub const fn decide_admission(&self, stored: Option<&Self>, is_held_copy: bool) -> Admission {
+    pub fn decide_admission(
+        &self,
+        stored: Option<&Self>,
+        is_held_copy: bool,
+        questions: Questions,
+    ) -> Admission {
         let without_ticket = match is_held_copy {
             true => Admission::Refuse,
             false => Admission::Ask,
@@ -203,12 +338,17 @@ impl Ticket {
                 false => without_ticket,
             };
         }
-        let has_passed =
-            stored.state == Self::ADMITTED || is_held_copy && stored.state == Self::UNSEEN;
-        match has_passed && age <= ADMISSION_TICKS && stored.sequence_number == self.sequence_number
-        {
-            true => Admission::Forward,
-            false => without_ticket,
+        if age > ADMISSION_TICKS || stored.sequence_number != self.sequence_number {
+            return without_ticket;
+        }
+        let awaits_forward =
+            questions == Questions::FIRST_AND_FORWARD && !stored.is_about_forward();
+        match (stored.state, is_held_copy) {
+            (Self::UNSEEN, true) => Admission::Unheard,
+            (_, true) if awaits_forward => Admission::AskForward,
+            (Self::ADMITTED, false) if awaits_forward => Admission::Hold,
+            (Self::ADMITTED, _) => Admission::Forward,
+            _ => without_ticket,
         }
     }
 }
@@ -218,7 +358,7 @@ impl Ticket {
 pub struct QuestionStyle(pub u64);
 
 impl QuestionStyle {
-    /// A question for a virtual IP must get to INPUT, and so has [`QUESTION_TOS`].
+    /// A question for a virtual IP must get to INPUT, and so has [`QUESTION_TOS`]. INPUT also judges containers.
     pub const REACHES_INPUT: Self = Self(1);
     /// The end point is the table. A question has the packet type `multicast` until its first chain, so that the
     /// stack discards it without an answer if the table is gone.
@@ -247,7 +387,9 @@ mod tests {
             state,
             ..issue_ticket(80, 1, 100)
         };
-        [false, true].map(|is_held_copy| packet.decide_admission(Some(&stored), is_held_copy))
+        [false, true].map(|is_held_copy| {
+            packet.decide_admission(Some(&stored), is_held_copy, Questions::FIRST)
+        })
     }
 
     #[test]
@@ -261,11 +403,35 @@ mod tests {
     }
 
     #[test]
-    fn a_held_copy_passes_without_an_answer_only_if_the_table_is_gone() {
+    fn a_held_copy_never_passes_without_an_answer() {
         let packet = issue_ticket(80, 1, 100);
         assert_eq!(decide(Ticket::ASKED, packet), [Ask, Refuse]);
-        assert_eq!(decide(Ticket::UNSEEN, packet), [Ask, Forward]);
-        assert_eq!(packet.decide_admission(None, true), Refuse);
+        assert_eq!(decide(Ticket::UNSEEN, packet), [Ask, Unheard]);
+        assert_eq!(
+            packet.decide_admission(None, true, Questions::FIRST),
+            Refuse
+        );
+    }
+
+    #[test]
+    fn a_client_with_two_questions_needs_both_answers() {
+        let (packet, pod) = (issue_ticket(80, 1, 100), Addr::from_v4_word(8));
+        let decide = |stored: &Ticket| {
+            [false, true].map(|is_held_copy| {
+                packet.decide_admission(Some(stored), is_held_copy, Questions::FIRST_AND_FORWARD)
+            })
+        };
+        let (mut refused, mut admitted) = (packet, packet);
+        assert_eq!(decide(&refused), [Ask, AskForward]);
+        assert!(!refused.begin_forward_question(&pod));
+        assert_eq!(decide(&refused), [Ask, Refuse]);
+
+        admitted.advance_to(Ticket::ADMITTED);
+        assert_eq!(decide(&admitted), [Hold, AskForward]);
+        assert!(admitted.begin_forward_question(&pod));
+        assert_eq!(decide(&admitted), [Ask, Refuse]);
+        admitted.record_forwarding(&pod);
+        assert_eq!(decide(&admitted), [Forward; 2]);
     }
 
     #[test]

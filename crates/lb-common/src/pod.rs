@@ -22,6 +22,10 @@ pod!(
     crate::affinity_link::ServiceBackend,
     crate::attempt::ConnectionAttemptSample,
     crate::attempt::SampleRowSummary,
+    crate::firewall::Entrance,
+    crate::firewall::QuestionPlan,
+    crate::firewall::Questions,
+    crate::firewall::RefusedContainer,
     crate::LinkProperty,
     crate::PacketTooBigRelayTargets,
     crate::port_range::PortRanges

@@ -44,6 +44,8 @@ pub enum Setting {
     DroppedDestination,
     /// The [`crate::firewall::QuestionStyle`].
     QuestionStyle,
+    /// The number of entries in `QUESTION_PLANS`, which spares most hosts a lookup.
+    QuestionPlans,
     /// The last tick in which a UDP flow may have datagrams that wait behind its question, or zero. The program writes it.
     HeldDatagramsEnd,
     /// The last tick in which the frontends on the host's own addresses take new clients, or zero. An agent sets it when

@@ -211,13 +211,7 @@ impl MapImage {
     /// Returns the backends that may get new flows of `service`: those in its slot table, and those
     /// that are kept for its session affinities.
     pub fn list_backends_of_service(&self, service: u32) -> BTreeSet<BackendId> {
-        // The offset of an empty table may belong to another table.
-        let table = self.lookup_table_by_service.get(&service);
-        let slots = table.filter(|table| !table.is_empty()).and_then(|table| {
-            self.lookup_slots_by_table_offset
-                .get(&table.first_slot_index())
-        });
-        let slots = slots.into_iter().flat_map(|slots| slots.iter());
+        let slots = self.list_slots_of_service(service).iter();
         let bound = |backend| ServiceBackend {
             service_index: service,
             backend,
@@ -228,6 +222,17 @@ impl MapImage {
             .map(|slot| slot.current_backend())
             .chain(drained.map(|member| member.backend))
             .collect()
+    }
+
+    /// Returns the slots of the table of the service with this index.
+    pub fn list_slots_of_service(&self, service: u32) -> &[Slot] {
+        // The offset of an empty table may belong to another table.
+        let table = self.lookup_table_by_service.get(&service);
+        let slots = table.filter(|table| !table.is_empty()).and_then(|table| {
+            self.lookup_slots_by_table_offset
+                .get(&table.first_slot_index())
+        });
+        slots.map_or(&[], |slots| slots)
     }
 
     /// Looks up the frontend that serves packets to `destination`: the one with exactly that port, or

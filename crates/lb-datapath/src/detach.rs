@@ -9,7 +9,7 @@ use super::{
     attach::unpin,
     error::{DatapathError, Result},
     host::{plan::HostPlan, removal::remove_unplanned, settings::restore_settings},
-    maps::table,
+    maps::{dirs, table},
     pin_dir::{LINKS_DIR, is_maps_dir, list_pins, lock_pin_dir, remove_tree},
     services::multicast_filters::remove_multicast_filter_entries,
 };
@@ -19,6 +19,11 @@ use super::{
 pub fn has_pinned_links(pin_dir: &Path) -> bool {
     let links = fs::read_dir(pin_dir.join(LINKS_DIR));
     links.is_ok_and(|mut links| links.next().is_some())
+}
+
+/// Returns whether the programs of the last agent with `pin_dir` let the firewall judge containers. Those of 0.6.0 do not.
+pub fn do_programs_ask_about_containers(pin_dir: &Path) -> bool {
+    dirs::pin_path(pin_dir, &table::QUESTION_PLANS).exists()
 }
 
 /// Returns the pin directories of all agents at or below `root`, whether or not they are running.

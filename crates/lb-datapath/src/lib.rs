@@ -38,7 +38,9 @@ pub use self::{
         steer::SkLookupListeners,
         tc::{Direction, HookPosition},
     },
-    detach::{detach_and_unpin_all, find_pin_dirs, has_pinned_links},
+    detach::{
+        detach_and_unpin_all, do_programs_ask_about_containers, find_pin_dirs, has_pinned_links,
+    },
     error::DatapathError,
     flows::{
         affinity::SessionAffinities,
@@ -58,8 +60,8 @@ pub use self::{
         failure::{FailureKind, HostFailure},
         interfaces::AttachedHook,
         plan::{
-            HookObstacle, HookPurpose, HostPart, HostPlan, HostSetting, Planned, PlannedHook,
-            PlannedInterfaces, PlannedNodeVeth, PlannedPods,
+            HookObstacle, HookPurpose, HostPart, HostPlan, HostSetting, Planned, PlannedEndPoint,
+            PlannedHook, PlannedInterfaces, PlannedNodeVeth, PlannedPods, PlannedQuestions,
         },
         writer::HostWriter,
     },
@@ -75,7 +77,7 @@ pub use self::{
         promiscuous::{PromiscuousCards, needs_promiscuous_mode},
         syscall::repeat_interrupted_call,
         tc_mechanism::RequestedTcMechanism,
-        xtables::{has_legacy_rules, read_legacy_tables},
+        xtables::{has_legacy_rules, has_legacy_tables, read_legacy_tables},
     },
     load::adapt_object_to_kernel,
     maps::{

@@ -9,6 +9,7 @@ use super::{
     attach::{firewall::EndPoint, socket::SOCKET_PROGRAMS, tc::TcHook},
     error::{DatapathError, Result},
     heap,
+    host::plan::PlannedEndPoint,
     load::{
         TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, decompress_object,
         load_object, load_programs,
@@ -65,7 +66,7 @@ pub struct Links {
     /// The link of the `sk_lookup` program, which must outlast a replacement of `ebpf`.
     pub(super) sk_lookup_link: Option<SkLookupLink>,
     /// The end point of the firewall's questions, once this agent has attached one.
-    pub(super) firewall_end_point: Option<EndPoint>,
+    pub(super) firewall_end_point: Option<(EndPoint, PlannedEndPoint)>,
 }
 
 /// The part of the datapath that writes the maps and remembers their contents. It touches no program, and lets no

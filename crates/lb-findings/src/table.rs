@@ -265,8 +265,11 @@ findings! {
         "The host's firewall drops all clients of a frontend, or a routing rule keeps it from being asked about them. In a cluster it is a warning.",
         "have the firewall accept the wanted clients at the frontend's address and port";
     FilterBypassed = "filter-bypassed", Warning, "chain",
-        "A chain of the host's firewall drops some clients, but has another effect with Naru: it is FORWARD in a cluster, sees a backend's address in PREROUTING, or cannot be asked.",
+        "A chain of the host's firewall drops some clients, but has another effect with Naru: it cannot be asked about them, or sees a backend's address in PREROUTING.",
         "put the allowed clients into the service's source ranges, or let that chain accept all clients of the frontend";
+    ContainerRefused = "container-refused", Warning, "frontend and interface",
+        "The host's firewall has kept one of its containers from a frontend within the last ten minutes.",
+        "if containers need that frontend, have the firewall accept their network";
     AliasesDropped = "aliases-dropped", Warning, "network",
         "The host's firewall drops the UDP packets that its processes send to the aliases of services.",
         "let it accept outgoing packets to that network";

@@ -9,7 +9,8 @@
 
 use lb_common::{
     Addr, AddressRoles, Backend, BackendId, FlowOrigin, ForwardingMode, FrontendMapValue,
-    LinkProperty, NodePortState, SnatSource, Verdict, device::DeviceFlags, internal,
+    LinkProperty, NodePortState, Setting, SnatSource, Verdict, device::DeviceFlags,
+    firewall::QuestionStyle, internal,
 };
 
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
         frontend::{self, FrontendKind},
         loopback,
     },
-    maps::{BACKENDS, LINK_PROPERTIES, POD_VETHS},
+    maps::{ADDRESSES, BACKENDS, LINK_PROPERTIES, POD_VETHS, SERVES_API_SERVER, read_setting},
     packet::{
         frame::{Context, TcIndexFlag},
         headers::{FragmentKind, Headers},
@@ -45,7 +46,9 @@ pub fn match_frontend(
 ) -> Result<PacketPlan, Verdict> {
     let tuple = &headers.tuple;
     let is_from_pod = scratch.internal_client.origin == FlowOrigin::Pod as u32;
-    if headers.fragment_kind == FragmentKind::Later {
+    // Only a later fragment whose first one may be waiting for the firewall's answer goes on.
+    let is_later_fragment = headers.fragment_kind == FragmentKind::Later;
+    if is_later_fragment && !(is_from_pod && does_firewall_judge_containers()) {
         return Err(Verdict::NotOurs);
     }
     if headers.is_tcp() && !headers.is_initial_syn() {
@@ -73,6 +76,7 @@ pub fn match_frontend(
         frontend::lookup_service_index_and_frontend_kind(&mut scratch.internal_client.frontend)
     else {
         return match (is_from_pod, is_loopback(&tuple.dst)) {
+            _ if is_later_fragment => Err(Verdict::NotOurs),
             // A flow would carry this forged packet to a server on the node's localhost.
             (true, true) => Err(Verdict::NotOurs),
             (true, false) => Ok(SlowPathStep::HandlePodIp.into_intermediate_plan()),
@@ -139,7 +143,27 @@ pub fn match_frontend(
         FrontendKind::Loopback | FrontendKind::ClusterIp => {}
     }
     set_matched_frontend(FrontendMapValue::new(service, false), scratch);
+    if let FrontendKind::External(value) = kind
+        && is_from_pod & may_be_for_host & value.asks_firewall()
+        && does_firewall_judge_containers()
+    {
+        let classification = &mut scratch.classification;
+        classification.frontend = classification.frontend.with_asks_firewall_flag(true);
+        // SAFETY: the value is one word, so it cannot be torn.
+        let roles = unsafe { ADDRESSES.get(&tuple.dst) };
+        classification.dst_address_roles = roles.copied().unwrap_or_default();
+    } else if is_later_fragment {
+        return Err(Verdict::NotOurs);
+    }
     Ok(SlowPathStep::SelectSlot.into_intermediate_plan())
+}
+
+/// Returns whether the clients on veths are the containers of a plain host, whose packets to a proxy would pass INPUT.
+#[inline(always)]
+fn does_firewall_judge_containers() -> bool {
+    SERVES_API_SERVER.load() == 0
+        && QuestionStyle(read_setting(Setting::QuestionStyle))
+            .contains(QuestionStyle::REACHES_INPUT)
 }
 
 /// Returns whether the service's `loadBalancerSourceRanges` allow the address `source`. Also checks the

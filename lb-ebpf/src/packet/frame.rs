@@ -326,10 +326,16 @@ impl Context<'_> {
     /// Returns whether a flag is set in the packet's `tc_index`. Always false at XDP.
     #[inline(always)]
     pub fn has_tc_index_flag(&self, flag: TcIndexFlag) -> bool {
+        self.has_any_tc_index_flag(flag as u32)
+    }
+
+    /// Returns whether the packet's `tc_index` has any of the [`TcIndexFlag`] bits in `mask`. Always false at XDP.
+    #[inline(always)]
+    pub fn has_any_tc_index_flag(&self, mask: u32) -> bool {
         // SAFETY: the closure is called only at TC, where `raw` is an `__sk_buff`.
         let flags =
             || unsafe { (&raw const (*self.raw.cast::<__sk_buff>()).tc_index).read_volatile() };
-        self.hook != Hook::Xdp && flags() & flag as u32 != 0
+        self.hook != Hook::Xdp && flags() & mask != 0
     }
 
     /// Sets `flag` in the packet's `tc_index`, after clearing `SkipHostTracking`, `HostPortRestored`,

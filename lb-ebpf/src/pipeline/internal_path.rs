@@ -25,6 +25,7 @@ use crate::{
     },
     permit::{WritePermit, global_function_with_permit},
     pipeline::{
+        open_question,
         pod_fast_path::{self, PodFastPathOutcome},
         slow_path,
         stage::{self, decode_outcome, encode_outcome, mark_as_used, wrap_skb},
@@ -196,10 +197,18 @@ pub fn translate_packet_from_pod_or_node(permit: WritePermit, frame: &mut VethFr
         Err(verdict) if verdict.fate() != PacketAction::Pass => {
             count_and_drop(permit, frame, verdict)
         }
+        Err(Verdict::FirewallAsked) => pass_question_of_container(permit, frame.context()),
         Err(_) if origin == FlowOrigin::Pod => VethFrame::PASS,
         // The stack would route the packet into the node veth again.
         Err(_) => VethFrame::DROP,
     }
+}
+
+#[inline(always)]
+fn pass_question_of_container(permit: WritePermit, mut ctx: Context<'_>) -> i32 {
+    counters::count_verdict(permit, HOOK, Verdict::FirewallAsked, ctx.frame_len() as u64);
+    delivery::try_use_bridge_as_ingress_interface(&mut ctx);
+    open_question::pass_question(ctx)
 }
 
 /// Applies reverse NAT to a reply from one pod to another, and returns the action that delivers it. Returns `Err` if
@@ -311,6 +320,11 @@ fn plan_packet_from_pod_or_node(
     if plan.next_step == SlowPathStep::HandlePodIp {
         plan = handle_non_service_packet(permit, ctx)?;
     } else if plan.next_step == SlowPathStep::SelectSlot {
+        let scratch = &Workspace::for_hook(permit, HOOK)?.scratch;
+        if scratch.classification.frontend.asks_firewall() {
+            stage::select_questions(ctx, true.into())?;
+            stage::ask_firewall(ctx)?;
+        }
         plan = slow_path::select_backend(ctx)?;
     }
     let is_new_flow = matches!(

@@ -7,13 +7,13 @@ use aya_ebpf::{
 };
 use lb_common::{
     Addr, Family, Hook, Protocol, Setting, Verdict,
-    firewall::{QUESTION_PRIORITY, QuestionStyle, Ticket},
+    firewall::{Asker, FORWARD_QUESTION_PRIORITY, QuestionStyle, SCTP_INQUIRY_PRIORITY, Ticket},
     flow::has_expired,
 };
 
 use crate::{
     conntrack::{flow::flow_clock_now, table},
-    maps::{TICKETS, read_setting},
+    maps::{SERVES_API_SERVER, TICKETS, read_setting},
     packet::{
         frame::{Context, Frame, TcIndexFlag},
         protocol::{ETHERTYPE_IPV4, address_offsets},
@@ -47,7 +47,14 @@ pub fn pass_question(ctx: Context<'_>) -> i32 {
     // SAFETY: the pointer is this program's context. The helper fails only for types that do not occur at ingress.
     unsafe {
         if style.contains(QuestionStyle::ENDS_IN_TABLE) {
-            (&raw mut (*skb).priority).write_volatile(QUESTION_PRIORITY);
+            let priority = match TICKETS.get(read_key(ctx)) {
+                _ if (&raw const (*skb).priority).read_volatile() == SCTP_INQUIRY_PRIORITY => {
+                    SCTP_INQUIRY_PRIORITY
+                }
+                Some(ticket) if ticket.is_about_forward() => FORWARD_QUESTION_PRIORITY,
+                _ => Asker::new(SERVES_API_SERVER.load() != 0).question_priority(),
+            };
+            (&raw mut (*skb).priority).write_volatile(priority);
             bpf_skb_change_type(skb, PACKET_MULTICAST);
         }
         let is_on_bridge_port = ctx.ifindex != (*skb).ifindex;
@@ -63,18 +70,25 @@ pub fn pass_question(ctx: Context<'_>) -> i32 {
 /// Ends an outgoing packet that is a question, and returns whether it is one. FORWARD has then accepted it.
 #[inline(always)]
 pub fn end_forwarded_question(permit: WritePermit, ctx: Context<'_>) -> bool {
-    if !ctx.has_tc_index_flag(TcIndexFlag::Question) {
-        return false;
-    }
-    // A held copy that the fast path has forwarded still has the flag, which a veth would carry to the next node.
-    ctx.clear_tc_index_flag(TcIndexFlag::Question);
-    naru_tc_end_forwarded_question(permit, ctx.raw.cast()) != 0
+    // The programs of the API server's agent may have cleared the first flag, but a forward question has the second too.
+    ctx.has_any_tc_index_flag(TcIndexFlag::Question as u32 | TcIndexFlag::Translated as u32)
+        && naru_tc_end_forwarded_question(permit, ctx.raw.cast()) != 0
 }
 
 global_function_with_permit!(
     fn naru_tc_end_forwarded_question(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
         let frame = TcFrame::<true>::from_ethernet(wrap_skb(raw));
-        let Some(ticket) = find_ticket(permit, read_key(frame.context())) else {
+        let ctx = frame.context();
+        let has_flag = ctx.has_tc_index_flag(TcIndexFlag::Question);
+        // A held copy that the fast path has forwarded still has the flag, which a veth would carry to the next node.
+        ctx.clear_tc_index_flag(TcIndexFlag::Question);
+        if !has_flag && read_setting(Setting::QuestionPlans) == 0 {
+            return 0;
+        }
+        let ticket = find_ticket(permit, read_key(ctx));
+        let Some(ticket) = ticket.filter(|ticket| {
+            has_flag || ticket.is_about_forward() && ticket.state == Ticket::ASKED
+        }) else {
             return 0;
         };
         if let Some(destination) = load_destination(raw) {

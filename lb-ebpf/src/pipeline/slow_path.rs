@@ -1,6 +1,6 @@
 //! The ingress slow path. Runs the stages in a fixed order.
 
-use lb_common::Verdict;
+use lb_common::{Hook, Verdict};
 
 use crate::{
     conntrack::{flow, fragment},
@@ -28,7 +28,9 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
     };
     if plan.next_step == SlowPathStep::LookupFlow {
         // A flow entry does not admit a SYN, because any segment of a banned client may have created one.
-        ask_firewall_if(ctx, Headers::is_initial_syn)?;
+        if let Some(question) = ask_firewall_if(ctx, Headers::is_initial_syn)? {
+            return Ok(question);
+        }
         plan = stage::lookup_flow(ctx)?;
         if plan.next_step == SlowPathStep::RetryFlow {
             plan = retry_flow(ctx, stage::lookup_flow)?;
@@ -43,7 +45,9 @@ pub fn plan_ingress(ctx: Context<'_>, entry: SlowPathEntry) -> Result<PacketPlan
         plan = stage::forward_to_previous_owner(ctx)?;
     }
     if plan.next_step == SlowPathStep::SelectSlot {
-        ask_firewall_if(ctx, |headers| !headers.is_tcp())?;
+        if let Some(question) = ask_firewall_if(ctx, |headers| !headers.is_tcp())? {
+            return Ok(question);
+        }
         plan = select_backend(ctx)?;
     }
     if plan.next_step == SlowPathStep::NewLocalFlow {
@@ -106,17 +110,26 @@ fn pass_if_address_is_back(ctx: Context<'_>, verdict: Verdict) -> Verdict {
     }
 }
 
-/// Lets the host's firewall judge a packet that `starts_flow`, if a rule may stop the clients of its frontend.
+/// Lets the host's firewall judge a packet that `starts_flow`, if a rule may stop the clients of its frontend. Returns
+/// `None` if the packet may go on, and the plan for one that becomes the forward question.
 #[inline(always)]
 fn ask_firewall_if(
     ctx: Context<'_>,
     starts_flow: impl FnOnce(&Headers) -> bool,
-) -> Result<(), Verdict> {
+) -> Result<Option<PacketPlan>, Verdict> {
     let Workspace { headers, scratch } = Workspace::for_packet(ctx)?;
-    match scratch.classification.frontend.asks_firewall() && starts_flow(headers) {
-        true => stage::ask_firewall(ctx),
-        false => Ok(()),
+    if !(scratch.classification.frontend.asks_firewall() && starts_flow(headers)) {
+        return Ok(None);
     }
+    stage::select_questions(ctx, false.into())?;
+    let plan = stage::ask_firewall(ctx)?;
+    if ctx.hook == Hook::Xdp || plan.next_step != SlowPathStep::RewriteAndPass {
+        return Ok(None);
+    }
+    stage::prepare_forward_question(ctx)?;
+    Ok(Some(
+        SlowPathStep::RewriteAndPass.into_plan_with_verdict(Verdict::FirewallAsked),
+    ))
 }
 
 /// Runs the stages that choose the backend of a new flow.

@@ -501,9 +501,26 @@ stage! {
 }
 
 stage! {
-    /// Fails unless the host's firewall has admitted the flow that the packet starts.
-    ask_firewall -> () = naru_xdp_ask_firewall, naru_tc_ask_firewall,
-    |frame, headers, scratch| firewall::ask_firewall(frame, headers, scratch)
+    /// Selects the questions to the host's firewall about the packet's client, which `is_from_container` or not.
+    select_questions -> () = naru_xdp_select_questions, naru_tc_select_questions,
+    |frame, headers, scratch, is_from_container| {
+        firewall::select_questions(frame.context(), headers, scratch, is_from_container != 0);
+        Ok(())
+    }
+}
+
+stage! {
+    /// Asks the host's firewall about the flow that the packet starts, unless it has answered.
+    ask_firewall = naru_xdp_ask_firewall, naru_tc_ask_firewall,
+    |frame, headers, scratch| {
+        firewall::ask_firewall(frame, headers, scratch).map(|step| step.into_plan_with_verdict(Verdict::FirewallAsked))
+    }
+}
+
+stage! {
+    /// Prepares the packet to become the forward question.
+    prepare_forward_question -> () = naru_xdp_prepare_forward_question, naru_tc_prepare_forward_question,
+    |frame, headers, scratch| firewall::prepare_forward_question(frame, headers, scratch)
 }
 
 stage! {

@@ -3,8 +3,8 @@
 
 use aya_ebpf::{bindings::sk_action::SK_PASS, macros::sk_lookup, programs::SkLookupContext};
 use lb_common::{
-    Tuple,
-    firewall::{Ticket, decode_end_report, decode_start_report},
+    Protocol, Tuple,
+    firewall::{Ticket, decode_end_report, decode_end_report_of_sctp, decode_start_report},
 };
 
 use crate::{
@@ -18,6 +18,13 @@ fn naru_answers(ctx: SkLookupContext) -> u32 {
     let reported = read_tuple(&ctx);
     advance_ticket(permit, &decode_start_report(&reported), Ticket::ASKED);
     advance_ticket(permit, &decode_end_report(&reported), Ticket::ADMITTED);
+    if reported.protocol == Protocol::Udp as u8 {
+        advance_ticket(
+            permit,
+            &decode_end_report_of_sctp(&reported),
+            Ticket::ADMITTED,
+        );
+    }
     SK_PASS
 }
 

@@ -12,6 +12,7 @@ use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Flow, ForwardingMode, Frontend,
     FrontendMapValue, NodePortState, Port, SnatSource, Tuple,
     device::DeviceFlags,
+    firewall::Questions,
     hash,
     neighbour::{MAX_NEXT_HOP_REPORTS_PER_TICK, NeighbourReport},
 };
@@ -74,11 +75,22 @@ pub struct Scratch {
     pub neighbour: bpf_redir_neigh,
     /// The state of the stages for pods and the node's own processes.
     pub internal_client: InternalClientPacketState,
+    /// The questions to the host's firewall about the packet's client.
+    pub client_questions: ClientQuestions,
     /// The record for `NEIGHBOUR_REPORTS`, kept here to save stack space.
     pub neighbour_report: NeighbourReport,
     /// The low byte of the tick in which a next hop was last reported, by a hash of that next hop. It is
     /// the only field that is meant to outlast a packet.
     pub next_hops_reported_at_tick: [u8; MAX_NEXT_HOP_REPORTS_PER_TICK],
+}
+
+/// The questions about one client. The tuple of its forward question is in [`Scratch::translated`].
+pub struct ClientQuestions {
+    pub kinds: Questions,
+    /// The `skb->mark` of the forward question.
+    pub mark: u32,
+    /// The index of the client's bridge or veth if it is a container, and otherwise 0.
+    pub container_ifindex: u32,
 }
 
 /// The facts about a packet that a pod or one of the node's own processes has sent.

@@ -83,6 +83,7 @@ pub(super) async fn handle_events(
                 network_batch_end = None;
                 Outdated::MAPS
             }
+            event = state.node.firewall.wait_for_event() => state.node.on_firewall_event(event),
             () = state.node.peers.wait_for_change() => state.on_membership_change(),
             event = state.vips.wait_for_event() => state.vips.on_event(event, &state.node, &state.datapath),
             Some(result) = sources.floating_checks.recv() => {

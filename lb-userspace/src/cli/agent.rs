@@ -334,7 +334,7 @@ pub(super) struct Args {
     #[arg(long)]
     #[arg(help_heading = heading::MONITORING, hide_short_help = true)]
     log_packets: bool,
-    /// Only print the frontends that the host's firewall shuts, and exit with 3 if there is one, for the package
+    /// Only print the rules that the host's firewall lacks, and exit with 3 if a restart would shut clients out, for the package
     #[arg(long, hide = true)]
     check_firewall: bool,
 }
@@ -443,7 +443,12 @@ fn check_firewall(options: &Options) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut report = super::check::validate_config_source(&options.config_source);
-    let is_any_shut = report.add_firewall_advice();
+    let preview = report.add_firewall_advice();
+    // A container loses nothing if the running programs ask about it already. Without --cgroup, they always have.
+    let are_containers_served = options.datapath.serves_internal_clients
+        && !lb_datapath::do_programs_ask_about_containers(&options.datapath.pin_dir);
+    let is_any_shut = !preview.shut_frontends.is_empty()
+        || are_containers_served && !preview.refused_containers.is_empty();
     for advice in &report.firewall_advice {
         println!("{}", lb_model::escape_control_characters(advice));
     }

@@ -19,7 +19,8 @@ use super::check_details::{
 };
 use crate::report::report_restriction;
 use crate::{
-    diagnosis::host_rules::preview::preview_shut_frontends, host::own_name::describe_own_host,
+    diagnosis::host_rules::preview::{FirewallPreview, preview_firewall},
+    host::own_name::describe_own_host,
 };
 
 /// The result of validating a configuration source with `naru check`.
@@ -32,7 +33,7 @@ pub(crate) struct CheckReport {
     pub address_assignment: Option<AddressAssignment>,
     /// The Services that would be served. Empty if the source is invalid.
     pub service_admission: Admission,
-    /// The frontends that this host's firewall shuts. They change no exit status, because the file may be
+    /// The rules that this host's firewall lacks for the services. They change no exit status, because the file may be
     /// meant for another host.
     pub firewall_advice: Vec<String>,
     /// The programs that the package's unit would run restricted. For the same reason they change no exit status.
@@ -73,26 +74,36 @@ pub(crate) fn validate_config_source(source: &ConfigSource) -> CheckReport {
 }
 
 impl CheckReport {
-    /// Compares the services with the rules of this host's firewall. Returns whether that shuts a frontend.
-    pub(crate) fn add_firewall_advice(&mut self) -> bool {
+    /// Compares the services with the rules of this host's firewall, and returns the result if they can be read.
+    pub(crate) fn add_firewall_advice(&mut self) -> FirewallPreview {
         let desired = &self.service_admission.admitted;
         if desired.services.is_empty() {
-            return false;
+            return FirewallPreview::default();
         }
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
-        let findings = runtime
+        let preview = runtime
             .map_err(anyhow::Error::from)
-            .and_then(|runtime| runtime.block_on(preview_shut_frontends(desired)));
-        let is_any_shut = findings.as_ref().is_ok_and(|findings| !findings.is_empty());
-        self.firewall_advice = match findings {
-            Ok(findings) => findings.iter().map(ToString::to_string).collect(),
+            .and_then(|runtime| runtime.block_on(preview_firewall(desired)));
+        self.firewall_advice = match &preview {
+            Ok(preview) => {
+                let findings = [
+                    &preview.shut_frontends,
+                    &preview.shut_backends,
+                    &preview.refused_containers,
+                ];
+                findings
+                    .into_iter()
+                    .flatten()
+                    .map(ToString::to_string)
+                    .collect()
+            }
             Err(error) => vec![format!(
                 "this host's rules were not compared with the services: {error:#}"
             )],
         };
-        is_any_shut
+        preview.unwrap_or_default()
     }
 
     /// Looks for programs that another account of this host could replace.

@@ -142,7 +142,7 @@ enum Command {
 The exit status is 0 if the source is valid, and 1 if it has problems. If an object in a directory
 of manifests is invalid, the agent still applies the others. It rejects an invalid configuration
 file as a whole.
-For a configuration file, root also learns which frontends this host's firewall shuts to all clients.
+For a configuration file, root also learns which rules this host's firewall lacks for its services.
 
 Examples:
   naru check /etc/naru/manifests

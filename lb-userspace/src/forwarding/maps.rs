@@ -10,8 +10,11 @@ use lb_linux::net::{Link, NetError, NetworkSnapshot};
 use lb_model::FirewallScope;
 use lb_source::ConfigSource;
 
-use super::{LocalNode, wildcards};
-use crate::host::{HostNetwork, PlanInputs, SelectionInputs};
+use super::{LocalNode, firewall::FirewallEvent, wildcards};
+use crate::{
+    host::{HostNetwork, PlanInputs, SelectionInputs},
+    runtime::outdated::Outdated,
+};
 
 /// The results of the host's plan on which the maps depend.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -84,13 +87,22 @@ impl LocalNode {
         let questions = (self.firewall).plan_questions(&self.applied, self.host.plans_programs());
         let plan = HostPlan {
             firewall_end_point: questions.firewall_end_point,
+            questions: questions.questions,
             question_routes: questions.question_routes,
             neighbours: self.peers.list_neighbours(),
             ..self.host.plan_programs(&inputs)
         };
         self.host.apply(plan, datapath).await;
-        self.firewall.record_outcome(self.host.writer());
+        self.firewall.record_outcome(self.host.writer(), datapath);
         scanned
+    }
+
+    pub(crate) fn on_firewall_event(&mut self, event: FirewallEvent) -> Outdated {
+        let (outdated, suspect_part) = self
+            .firewall
+            .on_event(event, &self.applied.bpf_map_contents);
+        self.host.recheck(suspect_part);
+        outdated
     }
 
     /// Tells the peers and the health checks about the attached links, which were `previous_links` before.

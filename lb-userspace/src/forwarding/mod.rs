@@ -175,8 +175,7 @@ impl LocalNode {
             &self.applied.desired,
         );
         self.applied.trim_heap_if_idle();
-        let (maps, plan) = (&self.applied.bpf_map_contents, self.host.writer().plan());
-        let suspect_parts = self.firewall.on_tick(maps, plan);
+        let suspect_parts = self.firewall.on_tick(self.host.writer().plan());
         self.host.recheck(suspect_parts);
         self.host.on_tick(datapath)
             | self
@@ -237,6 +236,10 @@ impl LocalNode {
         findings.extend(self.check_listed_nodes());
         findings.extend(self.report_refused_snat_sources());
         findings.extend(self.host.list_findings());
+        findings.extend(
+            self.firewall
+                .list_findings(&self.applied.bpf_map_contents, &self.options),
+        );
         findings.extend(
             self.peers
                 .list_findings(&self.source, &self.applied.desired),

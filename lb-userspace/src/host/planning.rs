@@ -220,6 +220,7 @@ fn report_failure(failure: &HostFailure) -> Option<Finding> {
         HostPart::Setting(HostSetting::ConntrackCloseWait | HostSetting::ConntrackSize) => {
             report(FindingId::ConntrackLimitLow, "conntrack")
         }
+        HostPart::Questions => report(FindingId::ReconcileFailed, "firewall questions"),
         HostPart::Neighbours => report(FindingId::ReconcileFailed, "neighbours")
             .map(|finding| finding.with_grace_period(RECONCILE_GRACE_PERIOD)),
         HostPart::FirewallEndPoint

@@ -60,6 +60,12 @@ impl<T: Send + 'static> PacedJob<T> {
         !self.is_running() && self.pace.has_passed(interval, Instant::now())
     }
 
+    /// Returns the time from which [`Self::is_due`] holds, or `None` during a run.
+    pub(crate) fn find_due_time(&self, interval: Duration) -> Option<Instant> {
+        let due_at = self.pace.started_at.map(|start| start + interval);
+        (!self.is_running()).then(|| due_at.unwrap_or_else(Instant::now))
+    }
+
     /// Makes the next run due at any interval.
     pub(crate) const fn skip_pause(&mut self) {
         self.pace.started_at = None;

@@ -47,6 +47,7 @@ pub(crate) fn input_rules_judge_clients() -> Result<(), Failed> {
         })?;
         requests::assert_all_backends_answered(path, &requests::send_udp_queries(network, path, 6));
     }
+    // Before Linux 6.4, this also removes Naru's table, which the agent restores.
     run_nft("flush ruleset")?;
     requests::assert_all_backends_answered(&NIC, &requests::send_tcp_requests(network, &NIC, 6));
     retry_until_ok(EMULATION_TIMEOUT, || {

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    firewall::{RuleSet, TelephoneRule, Tool},
+    firewall::{RuleSet, Tool},
     plan::{Family, Machine, SERVER_PORTS, find_host_by_address},
     probes::{Fate, Observation, Probe},
     sequence::{EndPoint, OutageCause, RoutingRule, State, Step, Vpn},
@@ -41,16 +41,13 @@ pub(crate) static DOCUMENTED: LazyLock<BTreeMap<&str, Option<Duration>>> = LazyL
 /// The identifier of an exception, and the function that recognizes it. Those that last come first.
 type Exception = (&'static str, fn(&Difference<'_>) -> bool);
 
-pub(crate) const EXCEPTIONS: [Exception; 18] = [
+pub(crate) const EXCEPTIONS: [Exception; 17] = [
     ("standby", |difference| difference.is_judged_by_standby()),
     ("own-clients", |difference| {
         difference.is_unfiltered_own_client()
     }),
     ("container-forwarding", |difference| {
         difference.is_container_without_way_to_backend()
-    }),
-    ("queue-or-dscp", |difference| {
-        difference.is_beside_queue_or_dscp_rule()
     }),
     ("ipv6-address-type", |difference| {
         difference.is_beside_ipv6_address_test()
@@ -183,6 +180,7 @@ impl Difference<'_> {
         let client = match self.probe.client {
             Machine::VpnPeer(_) => Machine::VpnPeer(owner),
             Machine::Neighbour(_) => Machine::Neighbour(owner),
+            Machine::Container(_) => Machine::Container(owner),
             other => other,
         };
         match self.probe.is_for_vip() {
@@ -208,7 +206,7 @@ impl Difference<'_> {
     }
 
     fn is_unfiltered_own_client(&self) -> bool {
-        self.probe.client.find_cgroup_host().is_some()
+        matches!(self.probe.client, Machine::Host(_))
             && self.naru.is_served()
             && !self.peers.is_served()
     }
@@ -228,13 +226,6 @@ impl Difference<'_> {
                 .is_loopback()
             && self.naru == Fate::Unanswered
             && self.circumstances.peers[&direct] == Fate::Unanswered
-    }
-
-    fn is_beside_queue_or_dscp_rule(&self) -> bool {
-        let firewall = self.circumstances.after.firewall.as_ref();
-        let rule = firewall.and_then(|rule_set| rule_set.telephone_rule);
-        self.is_leak()
-            && rule.is_some_and(|rule| rule == TelephoneRule::Queue || self.probe.is_for_vip())
     }
 
     fn is_beside_ipv6_address_test(&self) -> bool {
@@ -282,7 +273,7 @@ impl Difference<'_> {
             after,
             ..
         } = self.circumstances;
-        self.is_leak() && *end_point == EndPoint::Table && after.is_flushed_by(step)
+        !self.naru.is_served() && *end_point == EndPoint::Table && after.is_flushed_by(step)
     }
 
     fn follows_first_rule(&self) -> bool {
@@ -291,18 +282,17 @@ impl Difference<'_> {
             before,
             after,
             naru_before,
+            elapsed,
             ..
         } = self.circumstances;
-        let [old_tool, new_tool] =
-            [before, after].map(|state| state.firewall.as_ref().map(|rule_set| rule_set.tool));
-        // ufw reloads by removing all rules, and so does a change of the tool.
-        let has_been_without_rules = match step {
-            Step::LoadFirewall(_) | Step::ReloadFirewall => {
-                old_tool != new_tool || new_tool == Some(Tool::Ufw)
-            }
-            Step::Ban(_) => false,
-            _ => return false,
-        };
+        // Only iptables-legacy changes its rules without a notification.
+        let is_polled =
+            (after.firewall.as_ref()).is_some_and(|rule_set| rule_set.tool == Tool::IptablesLegacy);
+        if !matches!(step, Step::LoadFirewall(_) | Step::Ban(_))
+            || !is_polled && *elapsed >= ALLOWANCE / 2
+        {
+            return false;
+        }
         let has_route_to_far = before.vpn != Some(Vpn::FullTunnel)
             && !before.routing_rules.contains(&RoutingRule::ToFarNetwork);
         let mut witnesses = [Machine::Client]
@@ -316,7 +306,7 @@ impl Difference<'_> {
                 })
                 .is_some_and(|fate| !fate.is_served())
         });
-        self.is_leak() && (has_been_without_rules || !has_filtered)
+        self.is_leak() && !has_filtered
     }
 
     fn follows_first_address_test(&self) -> bool {
@@ -374,14 +364,12 @@ impl Difference<'_> {
     }
 
     fn follows_return_of_address(&self) -> bool {
-        let Circumstances { step, after, .. } = self.circumstances;
-        let has_dscp_rule =
-            (after.firewall.as_ref()).is_some_and(|rule_set| rule_set.telephone_rule.is_some());
         matches!(
-            step,
+            self.circumstances.step,
             Step::InterruptAddresses(..) | Step::InterruptLink(_) | Step::Bridge
         ) && self.is_leak()
-            && (has_dscp_rule || self.probe.family == Family::Ipv6 && after.has_docker_rules)
+            && self.probe.family == Family::Ipv6
+            && self.circumstances.after.has_docker_rules
     }
 
     fn follows_edit(&self) -> bool {

@@ -38,7 +38,7 @@ pub(crate) const TOOLS: [Tool; 5] = [
 
 /// A rule that stops nobody, and matches only the packets of [`TELEPHONE`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TelephoneRule {
+enum TelephoneRule {
     Dscp,
     Queue,
 }
@@ -70,7 +70,7 @@ pub(crate) struct RuleSet {
     bans_early: bool,
     /// Whether IPv4 packets for addresses that are not local are dropped, as ufw always does.
     pub(crate) tests_address_type: bool,
-    pub(crate) telephone_rule: Option<TelephoneRule>,
+    telephone_rule: Option<TelephoneRule>,
 }
 
 impl RuleSet {

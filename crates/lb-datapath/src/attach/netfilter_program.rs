@@ -4,6 +4,7 @@
 //! ```text
 //! if (!(ctx->skb->tc_index & TC_INDEX_FLAG)) return NF_ACCEPT;
 //! if (!(ticket = bpf_map_lookup_elem(tickets, &ctx->skb->hash))) return NF_ACCEPT;
+//! if (ticket->is_about_forward()) return NF_ACCEPT;                       // only outside FORWARD
 //! if (digest_address(destination) == ticket->note) return NF_DROP;        // only in FORWARD
 //! ticket->state = ADMITTED, ticket->note = 0;
 //! return NF_DROP;
@@ -14,7 +15,7 @@ use std::os::fd::RawFd;
 use aya_obj::generated::{BPF_PSEUDO_KFUNC_CALL, BPF_PSEUDO_MAP_FD, bpf_func_id, bpf_insn};
 use lb_common::{
     Family,
-    firewall::{DIGEST_FACTOR, TC_INDEX_FLAG, Ticket},
+    firewall::{DIGEST_FACTOR, FORWARD_FLAG, TC_INDEX_FLAG, Ticket},
 };
 
 use crate::kernel::{
@@ -90,6 +91,20 @@ impl ProgramInputs {
         if let Some(family) = forwarded_family {
             program.extend(self.compare_destination(family));
             program.extend(exit_if_zero(NF_DROP));
+        } else {
+            const TICK_IN_TICKET: i16 = 4;
+            program.extend([
+                encode_instruction(opcode::LOAD_U32, 0, TICKET_REGISTER, TICK_IN_TICKET, 0),
+                encode_instruction(
+                    opcode::SHIFT_RIGHT_IMM,
+                    0,
+                    0,
+                    0,
+                    FORWARD_FLAG.ilog2().cast_signed(),
+                ),
+                encode_instruction(opcode::ADD_IMM, 0, 0, 0, -1),
+            ]);
+            program.extend(exit_if_zero(NF_ACCEPT));
         }
         let admitted = Ticket::ADMITTED.into();
         program.push(encode_instruction(

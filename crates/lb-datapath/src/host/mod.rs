@@ -16,6 +16,7 @@ pub(crate) mod failure;
 pub(crate) mod interfaces;
 pub(crate) mod plan;
 mod pods;
+mod questions;
 pub(crate) mod removal;
 pub(crate) mod settings;
 pub(crate) mod writer;

@@ -2,12 +2,17 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
+    sync::Arc,
     time::Duration,
 };
 
-use lb_common::{BridgePort, Family, PodVeth};
+use ipnet::IpNet;
+use lb_common::{
+    BridgePort, Family, PodVeth,
+    firewall::{Entrance, Questions},
+};
 use lb_linux::net::{FrontendAliasRoute, QuestionRoutes, nftables::FilterStage};
 
 use crate::attach::interfaces::AttachMode;
@@ -35,8 +40,10 @@ impl<T> Planned<T> {
 /// The objects that a host should have from one agent. The default plan keeps everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostPlan {
-    /// The stage of netfilter behind which the firewall's questions end, if any frontend may ask.
-    pub firewall_end_point: Planned<Option<FilterStage>>,
+    /// The places in netfilter where the firewall's questions end, if any frontend may ask.
+    pub firewall_end_point: Planned<Option<PlannedEndPoint>>,
+    /// The entrances whose clients do not all get the ordinary question.
+    pub questions: Arc<BTreeMap<Entrance, PlannedQuestions>>,
     /// The routes that take the questions for virtual IPs to INPUT. They exist only with the end point, and go with it.
     pub question_routes: Planned<QuestionRoutes>,
     /// The programs on the host's interfaces.
@@ -66,6 +73,30 @@ impl HostPlan {
             ..Self::default()
         }
     }
+}
+
+/// The places where the questions of [`lb_common::firewall`] end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlannedEndPoint {
+    /// The stage behind which the ordinary questions end.
+    pub last_stage: FilterStage,
+    /// The highest priority in FORWARD at which forward questions may end, if any are asked. Netfilter links need one of
+    /// [`Self::FORWARD_PRIORITIES`] up to it.
+    pub forward_priority: Option<i32>,
+}
+
+impl PlannedEndPoint {
+    /// The number of priorities that the end of the forward questions may take.
+    pub const FORWARD_PRIORITIES: i32 = 4;
+}
+
+/// The questions about the clients of one entrance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedQuestions {
+    /// The questions about each network, of which the longest prefix counts.
+    pub clients: Arc<[(IpNet, Questions)]>,
+    /// The destination and the mark of the forward question. The port 0 keeps the frontend's.
+    pub forward: Option<(SocketAddr, u16)>,
 }
 
 /// The interfaces with programs, and what those programs must know about them.
@@ -164,6 +195,8 @@ pub enum HostPart {
     Removals,
     /// [`HostPlan::firewall_end_point`].
     FirewallEndPoint,
+    /// [`HostPlan::questions`].
+    Questions,
     /// [`HostPlan::question_routes`].
     QuestionRoutes,
     /// The rules of those routes alone, which are cheap to list also on a router with a full table.

@@ -7,14 +7,15 @@ use std::{
 };
 
 use lb_common::BridgePort;
-use lb_linux::net::{NetlinkClient, nftables::FilterStage};
+use lb_linux::net::NetlinkClient;
 use lb_model::format_error_chain;
 
 use super::{
     failure::{FailureKind, HostFailure},
     interfaces::{AttachedHook, InterfaceWriter},
-    plan::{HostPart, HostPlan, HostSetting, Planned},
+    plan::{HostPart, HostPlan, HostSetting, Planned, PlannedEndPoint},
     pods::PodWriter,
+    questions::QuestionWriter,
     removal::{PlannedDevices, remove_unplanned},
     settings::write_setting,
 };
@@ -30,6 +31,7 @@ pub struct HostWriter {
     due: BTreeSet<HostPart>,
     interfaces: InterfaceWriter,
     pods: PodWriter,
+    questions: QuestionWriter,
 }
 
 impl HostWriter {
@@ -64,8 +66,25 @@ impl HostWriter {
         }
 
         // 2. The end point exists before a program can ask the firewall.
-        if let Some(&last_stage) = end_point {
-            self.write_end_point(last_stage, datapath);
+        if let Some(&end_point) = end_point {
+            self.write_end_point(end_point, datapath);
+        }
+        // A forward question without its end would reach the pod.
+        let has_end_point = self.find_failure(FirewallEndPoint).is_none();
+        if self.begin_part(
+            Questions,
+            end_point.is_some() || plan.questions != last.questions,
+        ) {
+            let none = BTreeMap::new();
+            let questions = if has_end_point {
+                &plan.questions
+            } else {
+                &none
+            };
+            let written = self
+                .questions
+                .write_maps(questions, &datapath.services.maps);
+            self.record_result(Questions, written);
         }
 
         // 3. The maps describe the devices before any program runs on one. They are empty in a new agent.
@@ -212,11 +231,11 @@ impl HostWriter {
         has_succeeded
     }
 
-    fn write_end_point(&mut self, last_stage: Option<FilterStage>, datapath: &mut Datapath) {
-        let Some(last_stage) = last_stage else {
+    fn write_end_point(&mut self, end_point: Option<PlannedEndPoint>, datapath: &mut Datapath) {
+        let Some(end_point) = end_point else {
             return datapath.forget_firewall_end_point();
         };
-        let attached = datapath.attach_firewall_end_point(last_stage);
+        let attached = datapath.attach_firewall_end_point(end_point);
         let attached = attached.map_err(|error| {
             let error = format_error_chain(error);
             format!("this kernel has neither netfilter BPF links nor nftables' `socket`: {error}")

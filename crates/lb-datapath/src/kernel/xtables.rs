@@ -21,6 +21,7 @@ const TABLE_NAME_LEN: usize = 32;
 const INFO_WORDS: usize = 13;
 /// The offset of the entries in `struct ipt_get_entries`.
 const ENTRIES_OFFSET: usize = 40;
+const FILTERING_TABLES: [&str; 3] = ["raw", "mangle", "filter"];
 
 /// Returns the tables of iptables-legacy in this network namespace that may drop packets.
 ///
@@ -28,7 +29,12 @@ const ENTRIES_OFFSET: usize = 40;
 ///
 /// Fails if a table changes while it is read.
 pub fn read_legacy_tables() -> io::Result<Vec<LegacyTable>> {
-    read_existing_tables(&["raw", "mangle", "filter"])
+    read_existing_tables(&FILTERING_TABLES)
+}
+
+/// Returns whether [`read_legacy_tables`] would find a table.
+pub fn has_legacy_tables() -> bool {
+    !list_existing_tables(&FILTERING_TABLES).is_empty()
 }
 
 /// Returns whether a user-defined chain of iptables-legacy has rules, for IPv4 or IPv6.
@@ -43,15 +49,24 @@ pub fn has_legacy_rules(table: &str, chain: &str) -> io::Result<bool> {
 }
 
 fn read_existing_tables(wanted: &[&str]) -> io::Result<Vec<LegacyTable>> {
+    let tables = list_existing_tables(wanted).into_iter();
+    tables
+        .map(|(name, is_ipv6)| read_table(name, is_ipv6))
+        .collect()
+}
+
+/// Returns those of the `wanted` tables that exist, each with whether it is for IPv6.
+fn list_existing_tables<'a>(wanted: &[&'a str]) -> Vec<(&'a str, bool)> {
     let mut tables = Vec::new();
     for (list, is_ipv6) in [("ip_tables_names", false), ("ip6_tables_names", true)] {
         // A kernel without the module has no list, and a request for any other table would create it.
         let names = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-        for name in names.lines().filter(|name| wanted.contains(name)) {
-            tables.push(read_table(name, is_ipv6)?);
-        }
+        let existing = names
+            .lines()
+            .filter_map(|name| wanted.iter().find(|wanted| **wanted == name));
+        tables.extend(existing.map(|name| (*name, is_ipv6)));
     }
-    Ok(tables)
+    tables
 }
 
 fn read_table(name: &str, is_ipv6: bool) -> io::Result<LegacyTable> {

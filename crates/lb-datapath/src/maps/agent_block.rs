@@ -8,6 +8,7 @@ use lb_common::{
     attempt::{BackendAttemptSamples, SAMPLE_ROW_COUNT, SampleRowSummary},
     avoidance::Refusals,
     eviction::locate_port_hold,
+    firewall::RefusedContainer,
     hook_probe::{HookProbeToken, MAX_PENDING_PROBES, PendingProbe, locate_probe},
     retry::BackendFailures,
 };
@@ -66,6 +67,13 @@ impl AgentBlockHandle {
             Some(service as u32)
         });
         services.collect()
+    }
+
+    pub(crate) fn take_refused_container(&self) -> Option<RefusedContainer> {
+        let first = offset_of!(AgentBlock, refused_container) / WORD_BYTES;
+        let sample = (self.0.get(first) != 0).then(|| self.0.read_value(first))?;
+        self.0.set(first, 0);
+        Some(sample)
     }
 
     pub(crate) fn read_sample_summaries(&self) -> [SampleRowSummary; SAMPLE_ROW_COUNT] {

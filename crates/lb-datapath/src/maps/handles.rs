@@ -23,7 +23,7 @@ pub(crate) struct NamedMap<M> {
 
 pub(super) type ArrayHandle<V> = NamedMap<Array<MapData, V>>;
 pub(crate) type HashHandle<K, V> = NamedMap<HashMap<MapData, K, V>>;
-pub(super) type LpmTrieHandle<K, V> = NamedMap<LpmTrie<MapData, K, V>>;
+pub(crate) type LpmTrieHandle<K, V> = NamedMap<LpmTrie<MapData, K, V>>;
 pub(crate) type PerCpuHandle<V> = NamedMap<PerCpuArray<MapData, V>>;
 
 impl<M: TryFrom<Map, Error = MapError>> NamedMap<M> {

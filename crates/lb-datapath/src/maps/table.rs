@@ -10,7 +10,11 @@ use lb_common::{
     CpuState, Device, DirectToPodConnection, Frontend, FrontendMapValue, HostStackConnection,
     LinkProperty, LocalBackend, NodePortState, PacketTooBigRelayTargets, PodVeth, ServiceClient,
     SessionAffinityEntry, Setting, Slot, TrafficCounters, Tuple, VerdictCount,
-    affinity_link::ServiceBackend, config, port_range::PortRanges, stats::CounterId,
+    affinity_link::ServiceBackend,
+    config,
+    firewall::{Entrance, QuestionPlan, Questions},
+    port_range::PortRanges,
+    stats::CounterId,
     syn_flood::DROPPED_SYN_BUCKETS,
 };
 
@@ -85,6 +89,8 @@ declare_maps! {
     PORT_CURSORS: Host.growing_with_group(Services, config::MAX_BACKENDS);
     FRAGMENTS: Host;
     TICKETS: Host;
+    QUESTION_PLANS: Agent => question_plans: LpmTrieHandle<Entrance, QuestionPlan>;
+    QUESTION_CLIENTS: Agent => question_clients: LpmTrieHandle<ServiceClient, Questions>;
     DROPPED_SYNS: Agent.growing_with_group(Flows, DROPPED_SYN_BUCKETS).refilled_by_programs();
     LOCAL_BACKENDS: Host.pinned_as("PRIMARIES").growing_with_group(Services, config::MAX_LOCAL_BACKEND_ENTRIES)
         => local_backends: HashHandle<Frontend, LocalBackend>;

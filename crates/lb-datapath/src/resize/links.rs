@@ -13,6 +13,7 @@ use crate::{
     attach::{
         clsact::{self, FILTER_PIN_SUFFIX},
         dispatcher::DispatcherPins,
+        firewall::API_SERVER_PIN_SUFFIX,
         interfaces::NATIVE_XDP_LINK,
         pins::parse_interface_pin,
         tc::select_l2_or_l3_program,
@@ -41,7 +42,7 @@ pub(super) fn list_links_and_load_programs(
     for name in list_pins(&dir)? {
         let pin = dir.join(&name);
         let program = match parse_interface_pin(&pin) {
-            None => &name,
+            None => name.trim_end_matches(API_SERVER_PIN_SUFFIX),
             Some((kind, ifindex)) => match kind.trim_end_matches(FILTER_PIN_SUFFIX) {
                 NATIVE_XDP_LINK => XDP,
                 kind => select_l2_or_l3_program(kind, ifindex)?,

@@ -47,6 +47,11 @@ impl Stats<'_> {
         ))
     }
 
+    /// Returns a container's packet that the host's firewall has refused since the last call.
+    pub fn take_refused_container(&self) -> Option<lb_common::firewall::RefusedContainer> {
+        self.services.maps.agent_block.take_refused_container()
+    }
+
     fn read_verdict_count(&self, hook: Hook, verdict: Verdict) -> Result<VerdictCount> {
         self.services
             .maps

@@ -131,6 +131,8 @@ impl ConnectionAttemptMonitor {
             let path = self.judge_backend(&of_backend, judge, around)?;
             failed_clients.extend(path.map(|path| (of_backend.key, path)));
         }
+        (around.host_rules)
+            .record_refused_container(around.datapath.stats().take_refused_container());
         around.host_rules.start_checks(
             around.options,
             around.links,

@@ -1,7 +1,7 @@
 //! Finds the host's filter rules that do not work as they would without Naru.
 //!
-//! The firewall judges a new flow as it would for a proxy, or before kube-proxy's DNAT. FORWARD never sees the clients
-//! of other machines, and those of a local backend pass PREROUTING again with the backend's address.
+//! The firewall may not be asked about a frontend at all, and the clients of a local backend pass PREROUTING again with the
+//! backend's address. The review in [`crate::forwarding::firewall`] reports the rules that miss only some clients.
 
 use std::{
     io,
@@ -34,6 +34,8 @@ pub(super) struct ForwardedFrontend {
     pub(super) is_on_host: bool,
     /// The reason for which the firewall cannot be asked about the clients.
     pub(super) obstacle: Option<String>,
+    /// Whether ordinary clients are served without a question, although others get one.
+    pub(super) is_open_to_neighbours: bool,
     /// The command that shows where the questions go, if the host's routing keeps them from INPUT.
     pub(super) misrouting: Option<String>,
     pub(super) source_ranges: Vec<IpNet>,
@@ -82,6 +84,7 @@ pub(super) fn list_forwarded_frontends(
                 is_of_wildcard: service.has_wildcard(),
                 is_on_host: facts.host_addresses.contains(&frontend.addr.ip()),
                 obstacle: None,
+                is_open_to_neighbours: false,
                 misrouting: None,
                 source_ranges: service.source_ranges.clone(),
                 local_backend: find_backend(true),
@@ -148,12 +151,9 @@ impl ForwardedFrontend {
         tracer: &mut FilterTracer,
     ) -> io::Result<Option<(DroppingRule, String)>> {
         let expected = tracer.trace_packet(without_naru)?;
-        let mut passed_by = match self.obstacle {
-            Some(_) => expected.possible_drop.as_ref(),
-            None if host.is_plain => None,
-            None => expected.find_drop_behind(FilterStage::BeforeDnat),
-        };
-        passed_by = passed_by.filter(|_| self.remote_backend.is_some());
+        let is_early = |rule: &DroppingRule| rule.stage == FilterStage::BeforeDnat;
+        let mut passed_by = (expected.possible_drop.as_ref())
+            .filter(|rule| self.remote_backend.is_some() && (host.is_plain || is_early(rule)));
         if let Some(destination) = self.local_backend {
             let egress = host.look_up_egress(destination.ip())?;
             let real = tracer.trace_packet(&TracedPacket {
@@ -162,7 +162,6 @@ impl ForwardedFrontend {
                 dnat_to: None,
                 ..without_naru.clone()
             })?;
-            let is_early = |rule: &DroppingRule| rule.stage == FilterStage::BeforeDnat;
             let early_drop = real.possible_drop.as_ref().filter(|rule| is_early(rule));
             if let Some(rule) =
                 early_drop.filter(|rule| expected.has_matched_more_than(&real, &rule.chain))
@@ -173,7 +172,6 @@ impl ForwardedFrontend {
             }
             // A rule for the backend alone may mirror one for the frontend. After DNAT, all see the same packet.
             passed_by = passed_by.or(match without_naru.dnat_to {
-                _ if self.obstacle.is_none() => None,
                 None => expected
                     .find_drop_missing_in(&real)
                     .filter(|_| real.find_drop_missing_in(&expected).is_none()),
@@ -183,15 +181,13 @@ impl ForwardedFrontend {
                     .filter(|rule| is_early(rule) && early_drop.is_none()),
             });
         }
-        Ok(passed_by.map(|rule| {
-            let effect = match &self.obstacle {
-                Some(obstacle) if rule.stage < FilterStage::Forward => {
-                    format!("but they get in, because Naru cannot ask the firewall: {obstacle}")
-                }
-                _ => "but Naru forwards them to other machines past netfilter's FORWARD, so they get in".to_owned(),
-            };
-            (rule.clone(), effect)
-        }))
+        Ok(passed_by
+            .zip(self.obstacle.as_ref())
+            .map(|(rule, obstacle)| {
+                let effect =
+                    format!("but they get in, because Naru cannot ask the firewall: {obstacle}");
+                (rule.clone(), effect)
+            }))
     }
 }
 

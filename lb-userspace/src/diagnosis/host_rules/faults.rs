@@ -213,7 +213,7 @@ impl ClientPath {
 
     /// Opens the backend's port for the largest network around the client that both the source ranges and
     /// the rules for the frontend admit, or else for the client alone. A ban on all ports keeps its effect anyway.
-    fn suggest_remedy(
+    pub(super) fn suggest_remedy(
         &self,
         rule: &DroppingRule,
         mut request: TracedPacket,

@@ -2,6 +2,7 @@
 //! ordinary one of every frontend.
 
 mod bypassed;
+mod containers;
 mod faults;
 mod paths;
 pub(crate) mod preview;
@@ -14,16 +15,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::{BackendId, Protocol, internal::frontend_alias_prefix};
+use lb_common::{BackendId, Protocol, firewall::RefusedContainer, internal::frontend_alias_prefix};
 use lb_findings::Finding;
 use lb_linux::net::nftables::{EPHEMERAL_PORT, FilterTracer, PacketKind};
 use lb_model::ServiceName;
 use lb_source::ConfigSource;
 
 pub(crate) use self::faults::{ClientPath, FaultKind, HostFault, list_entrances};
-use self::{bypassed::ForwardedFrontend, paths::Host};
+use self::{
+    bypassed::ForwardedFrontend,
+    containers::{Refusal, RefusedContainers},
+    paths::Host,
+};
 use crate::{
-    forwarding::firewall::FirewallQuestions,
+    forwarding::firewall::{FirewallQuestions, findings::extend_remedy_by_kube_proxy},
     host::{
         links::HostInterfaces,
         rule_job::{CheckJob, RuleCheck},
@@ -33,8 +38,7 @@ use crate::{
 };
 
 const FRONTEND_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-const REMEDY_IN_CLUSTER: &str = "leave the packets to kube-proxy, with the annotation naru.dev/mode: announce or \
-                                 with --default-mode announce, or put the allowed clients into loadBalancerSourceRanges";
+const REMEDY_IN_CLUSTER: &str = "put the allowed clients into loadBalancerSourceRanges";
 
 /// The index of a service, and one of its backends.
 pub(crate) type ServiceBackend = (u32, BackendId);
@@ -45,6 +49,7 @@ pub(crate) struct HostRules {
     frontend_report: FrontendReport,
     client_job: CheckJob<ClientCheck>,
     faults_of_failed_clients: BTreeMap<ServiceBackend, HostFault>,
+    refused_containers: RefusedContainers,
 }
 
 #[derive(PartialEq)]
@@ -56,7 +61,9 @@ struct FrontendCheck {
     frontends: Vec<(ForwardedFrontend, Option<ClientPath>)>,
     /// An alias with each port on which the node's processes reach a UDP service.
     aliases: BTreeSet<SocketAddr>,
-    is_in_cluster: bool,
+    refusals: Vec<Refusal>,
+    /// The remedy for a chain that has another effect with Naru, if it is not the usual one.
+    remedy_in_cluster: Option<String>,
 }
 
 #[derive(Default)]
@@ -90,6 +97,10 @@ impl HostRules {
         }
     }
 
+    pub(crate) fn record_refused_container(&mut self, sample: Option<RefusedContainer>) {
+        self.refused_containers.record(sample, Instant::now());
+    }
+
     pub(crate) fn start_checks(
         &mut self,
         options: &Options,
@@ -112,7 +123,8 @@ impl HostRules {
         }
         let interval = FRONTEND_CHECK_INTERVAL.max(applied.scale_interval_to_services());
         self.frontend_job.start_if_due(interval, || {
-            FrontendCheck::collect_inputs(options, links, applied, firewall)
+            let refusals = self.refused_containers.list(firewall, Instant::now());
+            FrontendCheck::collect_inputs(options, links, applied, firewall, refusals)
         });
     }
 
@@ -172,10 +184,21 @@ impl RuleCheck for FrontendCheck {
             for &(ingress, faces_clients) in &self.entrances {
                 let finding =
                     forwarded.report_bypassed_chain(host, ingress, faces_clients, tracer)?;
-                findings.extend(finding.map(|finding| match self.is_in_cluster {
-                    true => finding.with_remedy(REMEDY_IN_CLUSTER),
-                    false => finding,
+                findings.extend(finding.map(|finding| match &self.remedy_in_cluster {
+                    Some(remedy) => finding.with_remedy(remedy),
+                    None => finding,
                 }));
+            }
+            for refusal in
+                (self.refusals.iter()).filter(|refusal| refusal.is_at(&forwarded.frontend))
+            {
+                let container = refusal.container;
+                findings.extend(container.report_refusal(
+                    forwarded,
+                    refusal.is_recent,
+                    host,
+                    tracer,
+                )?);
             }
             let fault = path
                 .as_ref()
@@ -224,6 +247,7 @@ impl FrontendCheck {
         links: &HostInterfaces,
         applied: &AppliedState,
         firewall: &FirewallQuestions,
+        refusals: Vec<Refusal>,
     ) -> Self {
         let of_sockets = applied.bpf_map_contents.socket_lb_frontends.keys();
         let udp = of_sockets.filter(|frontend| frontend.protocol == Protocol::Udp as u8);
@@ -238,6 +262,7 @@ impl FrontendCheck {
             .map(|mut forwarded| {
                 let key = lb_compile::frontend_key(&forwarded.frontend);
                 forwarded.obstacle = firewall.find_obstacle(&key, &applied.bpf_map_contents);
+                forwarded.is_open_to_neighbours = firewall.is_open_to_neighbours(&key);
                 forwarded.misrouting = firewall.find_misrouting(&key).map(str::to_owned);
                 let path = build_path_of_ordinary_client(&forwarded, links, applied);
                 (forwarded, path)
@@ -249,7 +274,9 @@ impl FrontendCheck {
                 .collect(),
             frontends: frontends.collect(),
             aliases: aliases.collect(),
-            is_in_cluster: matches!(options.config_source, ConfigSource::Cluster(_)),
+            refusals,
+            remedy_in_cluster: matches!(options.config_source, ConfigSource::Cluster(_))
+                .then(|| extend_remedy_by_kube_proxy(REMEDY_IN_CLUSTER, options)),
         }
     }
 }

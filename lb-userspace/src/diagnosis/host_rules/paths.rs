@@ -87,8 +87,13 @@ impl Host {
     }
 
     pub(super) fn is_on_link(&self, interface: u32, ip: IpAddr) -> bool {
-        let mut subnets = self.subnets.iter();
-        subnets.any(|(index, subnet)| *index == interface && subnet.contains(&ip))
+        self.list_subnets(interface)
+            .any(|subnet| subnet.contains(&ip))
+    }
+
+    pub(super) fn list_subnets(&self, interface: u32) -> impl Iterator<Item = IpNet> {
+        let subnets = self.subnets.iter();
+        subnets.filter_map(move |(index, subnet)| (*index == interface).then_some(*subnet))
     }
 
     pub(super) fn name_interface(&self, index: u32) -> Interface {

@@ -18,7 +18,7 @@ pub(super) fn report_shut_frontends<'a>(
     let mut groups = BTreeMap::<_, Vec<_>>::new();
     for forwarded in frontends
         .into_iter()
-        .filter(|forwarded| forwarded.obstacle.is_none())
+        .filter(|forwarded| forwarded.obstacle.is_none() && !forwarded.is_open_to_neighbours)
     {
         let address = (!forwarded.is_of_wildcard).then_some(forwarded.frontend);
         groups

@@ -3,38 +3,58 @@
 //!
 //! A question is always safe, so on a host with a dropping rule each frontend asks until a review has spared it.
 
+mod bans;
+pub(crate) mod findings;
+mod inputs;
+mod lingering;
 mod review;
 mod routing;
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::pending, io, net::IpAddr, sync::Arc, time::Instant};
 
-use lb_common::{AddressRoles, Frontend};
+use ipnet::IpNet;
+use lb_common::{Frontend, firewall::Asker};
 use lb_compile::image::MapImage;
-use lb_datapath::{FailureKind, HostPart, HostPlan, HostWriter, Planned};
+use lb_datapath::{
+    Datapath, FailureKind, HostPart, HostPlan, HostWriter, Planned, PlannedEndPoint,
+    has_legacy_tables,
+};
+use lb_findings::{Finding, FindingId};
 use lb_linux::net::{
     NetworkSnapshot, QuestionRoutes,
-    nftables::{FilterStage, Interface},
+    nftables::{FilterStage, RuleChanges},
 };
 use lb_model::FirewallScope;
+use tokio::time::sleep_until;
 
 use self::{
-    review::{HostFacts, Reviewed, RuleReview},
+    inputs::{HostFacts, ServedFrontend, is_virtual},
+    lingering::Lingering,
+    review::{Reviewed, RuleReview},
     routing::QuestionRouting,
 };
 use crate::{
     host::{links::HostInterfaces, rule_job::CheckJob},
-    options::{Options, interfaces::is_discovery_enabled},
+    options::Options,
+    runtime::outdated::{Outdated, RECONCILE_GRACE_PERIOD},
     state::apply::AppliedState,
 };
 
-/// The interval of reviews. It is below a tick, so that each tick starts one.
-const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
-
 pub(crate) struct FirewallQuestions {
+    asker: Asker,
     /// The last stage that judges a client: INPUT as for a proxy, or the part of PREROUTING that comes before
-    /// kube-proxy's DNAT. `None` for the agent of the API server's address, which shares the host with another.
-    last_stage: Option<FilterStage>,
+    /// kube-proxy's DNAT.
+    last_stage: FilterStage,
+    /// `None` if the kernel sends no notifications, so that each tick looks for a change.
+    rule_changes: Option<RuleChanges>,
     job: CheckJob<RuleReview>,
+    /// What may have changed since the start of the last review.
+    changed: Changed,
+    lingering: Lingering,
+    /// Whether the start has found no frontend yet that would show which of the rules behind DNAT are bans.
+    awaits_first_frontends: bool,
+    /// Whether questions end in a table. `None` until the host has had an end point.
+    ends_in_table: Option<bool>,
     reviewed: Reviewed,
     spared: Arc<BTreeSet<Frontend>>,
     network: HostFacts,
@@ -49,6 +69,23 @@ pub(crate) struct FirewallQuestions {
     /// The reason why the host can never have the routes. After any other failure the frontends keep asking, so that a race
     /// with another program lets no banned client in.
     routes_obstacle: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Changed {
+    Nothing,
+    Inputs,
+    Rules,
+}
+
+/// The result of [`FirewallQuestions::wait_for_event`].
+pub(crate) struct FirewallEvent(Event);
+
+enum Event {
+    Notified(io::Result<()>),
+    ReviewIsDue,
+    /// A review has ended. It has no result if it has failed, or if nothing had changed.
+    Reviewed(Option<Reviewed>),
 }
 
 /// The programs that serve clients until this agent has attached its own. Only programs that ask keep the kernel from
@@ -76,14 +113,26 @@ impl FirewallQuestions {
         } else {
             Predecessor::NotAsking
         };
-        let is_asking = !options.datapath.serves_api_server;
-        Self::with_predecessor(predecessor, is_asking.then_some(last_stage))
+        let rule_changes = RuleChanges::subscribe();
+        let rule_changes =
+            rule_changes.inspect_err(|error| tracing::debug!("polling nftables: {error}"));
+        Self {
+            asker: Asker::new(options.datapath.serves_api_server),
+            rule_changes: rule_changes.ok(),
+            ..Self::with_predecessor(predecessor, last_stage)
+        }
     }
 
-    fn with_predecessor(predecessor: Predecessor, last_stage: Option<FilterStage>) -> Self {
+    fn with_predecessor(predecessor: Predecessor, last_stage: FilterStage) -> Self {
         Self {
+            asker: Asker::Services,
             last_stage,
+            rule_changes: None,
             job: CheckJob::default(),
+            changed: Changed::Nothing,
+            lingering: Lingering::default(),
+            awaits_first_frontends: false,
+            ends_in_table: None,
             reviewed: Reviewed::default(),
             spared: Arc::default(),
             network: HostFacts::default(),
@@ -96,48 +145,30 @@ impl FirewallQuestions {
         }
     }
 
-    /// Records the host's interfaces and addresses.
+    /// Records the host's interfaces and addresses. The maps follow, so a review follows too.
     pub(super) fn follow_network(
         &mut self,
         options: &Options,
         snapshot: &NetworkSnapshot,
         links: &HostInterfaces,
     ) {
-        let selected = BTreeSet::from_iter(links.interfaces_selected_for_attachment());
-        let addresses = || snapshot.addresses.iter().filter(|address| address.global);
-        let indices = &addresses().map(|address| address.interface).collect() | &selected;
-        let entrances = indices.iter().filter_map(|index| snapshot.links.get(index));
-        let entrances = entrances
-            .filter(|link| !link.loopback)
-            .map(|link| Interface {
-                index: link.index,
-                name: link.name.clone(),
-            });
-        let left_out = addresses().filter(|address| {
-            !is_discovery_enabled(&options.interfaces) && !selected.contains(&address.interface)
-        });
-        let subnets =
-            left_out.filter_map(|address| ipnet::IpNet::new(address.addr, address.prefix_len).ok());
-        self.network = HostFacts {
-            entrances: entrances.collect(),
-            subnets_without_programs: subnets.collect(),
-        };
+        self.network = HostFacts::collect(options, snapshot, links);
         let host_addresses = snapshot.host_addresses();
         if host_addresses != self.host_addresses {
-            self.spared = Arc::new(self.reviewed.list_spared(&host_addresses));
             self.host_addresses = host_addresses;
+            self.update_spared();
         }
         self.routing.follow_network(snapshot);
+        self.changed = self.changed.max(Changed::Inputs);
     }
 
     /// Reviews the rules on this thread. A start does so before each plan, so that its first packet is judged.
     pub(super) fn review_now(&mut self, maps: &MapImage) {
-        let Some(last_stage) = self.last_stage else {
-            return;
-        };
-        let review = self.collect_inputs(last_stage, maps, true);
+        let review = self.collect_inputs(maps, true);
+        self.awaits_first_frontends = maps.frontends.is_empty();
         match self.job.run_now(review) {
-            Ok(reviewed) => self.record_review(reviewed),
+            Ok(Some(reviewed)) => self.record_review(reviewed),
+            Ok(None) => {}
             Err(error) => {
                 tracing::debug!("reading the host's rules: {error}");
                 self.reviewed.effects.may_stop = true;
@@ -146,22 +177,80 @@ impl FirewallQuestions {
         }
     }
 
-    /// Reviews the rules again if they have changed. Returns the parts of the `applied` plan that may be damaged.
-    pub(super) fn on_tick(&mut self, maps: &MapImage, applied: &HostPlan) -> Vec<HostPart> {
-        let Some(last_stage) = self.last_stage else {
-            return Vec::new();
+    /// Waits for a change of the rules, for the time of a review, or for its end. Cancel safe.
+    pub(crate) async fn wait_for_event(&mut self) -> FirewallEvent {
+        let due_at = self
+            .job
+            .find_due_time()
+            .filter(|_| self.changed != Changed::Nothing);
+        let notification = async {
+            match &mut self.rule_changes {
+                Some(changes) => changes.wait().await,
+                None => pending().await,
+            }
         };
-        if let Some(reviewed) = self.job.take_output() {
-            self.record_review(reviewed);
+        FirewallEvent(tokio::select! {
+            received = notification => Event::Notified(received),
+            reviewed = self.job.wait_for_output() => Event::Reviewed(reviewed),
+            Some(()) = async { sleep_until(due_at?.into()).await; Some(()) } => Event::ReviewIsDue,
+        })
+    }
+
+    /// Handles an event. Returns the outdated stages, and a part of the plan that may be damaged.
+    pub(super) fn on_event(
+        &mut self,
+        FirewallEvent(event): FirewallEvent,
+        maps: &MapImage,
+    ) -> (Outdated, Option<HostPart>) {
+        match event {
+            Event::Notified(received) => {
+                if let Err(error) = received {
+                    tracing::warn!(
+                        "polling nftables, because its notifications have failed: {error}"
+                    );
+                    self.rule_changes = None;
+                }
+                self.changed = Changed::Rules;
+                // `nft flush ruleset` removes an end point that is a table, and no client is admitted without it.
+                if self.ends_in_table == Some(true) && self.is_active() {
+                    return (Outdated::HOST, Some(HostPart::FirewallEndPoint));
+                }
+            }
+            Event::ReviewIsDue => {
+                // Without a dropping rule, the frontends would only cost time. The first one is followed by another review.
+                let review = self
+                    .collect_inputs(maps, self.is_active() || self.reviewed.may_drop_behind_dnat);
+                if self.changed == Changed::Rules || self.job.find_checked_inputs() != Some(&review)
+                {
+                    self.job.start(review);
+                }
+                (self.changed, self.awaits_first_frontends) = (Changed::Nothing, false);
+            }
+            Event::Reviewed(Some(reviewed)) if reviewed != self.reviewed => {
+                self.record_review(reviewed);
+                return (Outdated::HOST, None);
+            }
+            Event::Reviewed(_) => {}
         }
-        if self.job.is_due(REVIEW_INTERVAL) {
-            // Without a dropping rule, the frontends would only cost time. The first one is followed by another review.
-            let needs_frontends = self.reviewed.effects.may_stop;
-            let review = self.collect_inputs(last_stage, maps, needs_frontends);
-            self.job.start(review);
+        (Outdated::NOTHING, None)
+    }
+
+    /// Looks for the changes that send no notification. Returns the parts of the `applied` plan that may be damaged.
+    pub(super) fn on_tick(&mut self, applied: &HostPlan) -> Vec<HostPart> {
+        if self.lingering.expire(Instant::now()) {
+            self.update_spared();
+            self.changed = self.changed.max(Changed::Inputs);
         }
-        // `nft flush ruleset` removes an end point that is a table.
-        let mut parts = vec![HostPart::FirewallEndPoint];
+        let has_failed =
+            self.job.find_due_time().is_some() && self.job.find_checked_inputs().is_none();
+        if has_failed || self.rule_changes.is_none() || has_legacy_tables() {
+            self.changed = Changed::Rules;
+        }
+        let mut parts = Vec::from_iter(
+            self.rule_changes
+                .is_none()
+                .then_some(HostPart::FirewallEndPoint),
+        );
         let no_routes = QuestionRoutes::default();
         let routes = applied.question_routes.as_known().unwrap_or(&no_routes);
         // A lookup cannot show a hidden route, but a host with those has a table `local` of its own, which is cheap to list.
@@ -171,31 +260,37 @@ impl FirewallQuestions {
         parts
     }
 
-    /// Returns the end point and the routes that the `applied` maps or their next version need, as a plan that keeps
-    /// everything else. `has_own_programs` says that the same plan has this agent's programs.
+    /// Returns the end point, the questions and the routes that the `applied` maps or their next version need, as a plan
+    /// that keeps everything else. `has_own_programs` says that the same plan has this agent's programs.
     pub(super) fn plan_questions(
         &self,
         applied: &AppliedState,
         has_own_programs: bool,
     ) -> HostPlan {
-        let mut plan = HostPlan::default();
-        let (Some(last_stage), maps) = (self.last_stage, &applied.bpf_map_contents) else {
-            return plan;
-        };
+        let (last_stage, maps) = (self.last_stage, &applied.bpf_map_contents);
         let inputs = applied.last_compile_inputs();
         let may_be_asking = inputs.is_none_or(|(_, facts)| facts.firewall_scope.is_some());
-        let is_needed = self.reviewed.effects.may_stop || may_be_asking && is_any_asking(maps);
-        plan.firewall_end_point = Planned::Exactly(is_needed.then_some(last_stage));
+        let is_needed = self.is_active() || may_be_asking && is_any_asking(maps);
+        let end_point = PlannedEndPoint {
+            last_stage,
+            forward_priority: self.reviewed.forward_priority,
+        };
+        let mut plan = HostPlan {
+            firewall_end_point: Planned::Exactly(is_needed.then_some(end_point)),
+            questions: Arc::clone(&self.reviewed.questions),
+            ..HostPlan::default()
+        };
         if is_needed
             && last_stage == FilterStage::Input
             && (has_own_programs || self.predecessor == Predecessor::Asking)
         {
             let frontends = maps.frontends.iter().filter(|(frontend, value)| {
                 (value.asks_firewall() || !self.spared.contains(frontend))
-                    && self.is_virtual(frontend, maps)
+                    && is_virtual(frontend, maps, &self.host_addresses)
             });
             let vips = frontends.map(|(frontend, _)| frontend.addr.to_ip());
             plan.question_routes = Planned::Exactly(QuestionRoutes {
+                asker: self.asker,
                 vips: vips.collect(),
                 needs_hidden_routes: self.needs_hidden_routes,
             });
@@ -203,8 +298,12 @@ impl FirewallQuestions {
         plan
     }
 
-    /// Records what the host lacks of the last plan.
-    pub(super) fn record_outcome(&mut self, writer: &HostWriter) {
+    /// Records the kind of the end point, and what the host lacks of the last plan.
+    pub(super) fn record_outcome(&mut self, writer: &HostWriter, datapath: &Datapath) {
+        let ends_in_table = datapath.do_questions_end_in_table().or(self.ends_in_table);
+        if std::mem::replace(&mut self.ends_in_table, ends_in_table) != ends_in_table {
+            self.changed = self.changed.max(Changed::Inputs);
+        }
         let of_end_point = writer.find_failure(HostPart::FirewallEndPoint);
         let of_routes = (writer.find_failure(HostPart::QuestionRoutes))
             .filter(|failure| failure.kind == FailureKind::Unsupported);
@@ -218,9 +317,11 @@ impl FirewallQuestions {
         // follow them, where they would otherwise serve banned clients.
         let may_ask_for_virtual_ips =
             has_own_programs || self.predecessor != Predecessor::NotAsking;
-        (self.reviewed.effects.may_stop && self.end_point_error.is_none()).then(|| FirewallScope {
+        // A table that has worked is tried again in each tick, and a race with a reload must not open the frontends.
+        let has_end_point = self.end_point_error.is_none() || self.ends_in_table.is_some();
+        (self.is_active() && has_end_point).then(|| FirewallScope {
             spared_frontends: Arc::clone(&self.spared),
-            includes_virtual_ips: self.last_stage != Some(FilterStage::Input)
+            includes_virtual_ips: self.last_stage != FilterStage::Input
                 || self.routes_obstacle.is_none() && may_ask_for_virtual_ips,
         })
     }
@@ -231,44 +332,103 @@ impl FirewallQuestions {
         misrouting.filter(|_| !self.spared.contains(frontend))
     }
 
-    /// Returns why the firewall cannot be asked about the clients of `frontend`, or `None` if it is or need not be.
+    /// Returns why the firewall cannot be asked about any client of `frontend`, or `None` if it is or need not be.
     pub(crate) fn find_obstacle(&self, frontend: &Frontend, maps: &MapImage) -> Option<String> {
-        if self.last_stage.is_none() {
-            return Some("the agent of the API server's address asks no firewall".to_owned());
-        }
-        let of_routes = self
-            .routes_obstacle
+        let of_end_point = self
+            .end_point_error
             .clone()
-            .filter(|_| self.is_virtual(frontend, maps));
+            .filter(|_| self.ends_in_table.is_none());
+        let of_routes = (self.routes_obstacle.clone())
+            .filter(|_| is_virtual(frontend, maps, &self.host_addresses));
         let of_rules = self.reviewed.spared.get(frontend).copied().flatten();
-        (self.end_point_error.clone().or(of_routes)).or_else(|| of_rules.map(str::to_owned))
+        (of_end_point.or(of_routes)).or_else(|| Some(of_rules?.to_string()))
+    }
+
+    /// Returns whether `frontend` serves its ordinary clients without a question, although it asks about others.
+    pub(crate) fn is_open_to_neighbours(&self, frontend: &Frontend) -> bool {
+        self.reviewed.open_to_neighbours.contains(frontend)
+    }
+
+    /// Returns the subnet of an interface that has `client`.
+    pub(crate) fn find_subnet(&self, ifindex: u32, client: IpAddr) -> Option<IpNet> {
+        let ingress = self
+            .network
+            .ingresses
+            .iter()
+            .find(|ingress| ingress.interface.index == ifindex)?;
+        ingress
+            .subnets
+            .iter()
+            .find(|subnet| subnet.contains(&client))
+            .map(IpNet::trunc)
+    }
+
+    /// Returns a finding for each chain that drops clients about which it is not asked, and for a lost end point.
+    pub(super) fn list_findings(&self, maps: &MapImage, options: &Options) -> Vec<Finding> {
+        let reviewed_inputs = self.job.find_checked_inputs();
+        let is_settled = self.end_point_error.is_some()
+            || reviewed_inputs
+                .map_or(self.ends_in_table, |inputs| inputs.ends_in_table)
+                .is_some();
+        let mut chains = BTreeSet::new();
+        let bypasses = self.reviewed.bypasses.iter().filter(|(frontend, bypass)| {
+            // The first review that finds a ban precedes the end point, and so plans no question.
+            (is_settled || !self.reviewed.asking.contains(frontend))
+                && chains.insert(&bypass.rule.chain)
+        });
+        let findings = bypasses.filter_map(|(frontend, bypass)| {
+            findings::report_bypass(frontend, bypass, maps, options)
+        });
+        let lost_end_point = self
+            .end_point_error
+            .as_ref()
+            .filter(|_| self.ends_in_table.is_some());
+        let lost_end_point = lost_end_point.map(|error| {
+            Finding::from_error(FindingId::ReconcileFailed, "firewall questions", error)
+                .with_grace_period(RECONCILE_GRACE_PERIOD)
+        });
+        findings.chain(lost_end_point).collect()
+    }
+
+    /// Returns whether any frontend may ask.
+    fn is_active(&self) -> bool {
+        self.reviewed.effects.may_stop
+            || self.reviewed.forward_priority.is_some()
+            || self.reviewed.may_drop_behind_dnat && self.awaits_first_frontends
+            || !self.lingering.is_empty()
     }
 
     fn record_review(&mut self, reviewed: Reviewed) {
-        self.spared = Arc::new(reviewed.list_spared(&self.host_addresses));
+        self.lingering
+            .record_change(&self.reviewed, &reviewed, Instant::now());
         self.needs_hidden_routes |= reviewed.effects.needs_local_address;
         self.reviewed = reviewed;
+        self.update_spared();
+        self.changed = self.changed.max(Changed::Inputs);
     }
 
-    fn is_virtual(&self, frontend: &Frontend, maps: &MapImage) -> bool {
-        let roles = maps.addresses.get(&frontend.addr);
-        roles.is_some_and(|roles| !roles.contains(AddressRoles::HOST))
-            && !self.host_addresses.contains(&frontend.addr.to_ip())
+    fn update_spared(&mut self) {
+        let mut spared = self.reviewed.list_spared(&self.host_addresses);
+        spared.retain(|frontend| !self.lingering.contains(frontend));
+        self.spared = Arc::new(spared);
     }
 
-    fn collect_inputs(
-        &self,
-        last_stage: FilterStage,
-        maps: &MapImage,
-        needs_frontends: bool,
-    ) -> RuleReview {
-        let frontends = maps.frontends.keys().take_while(|_| needs_frontends);
+    fn collect_inputs(&self, maps: &MapImage, needs_frontends: bool) -> RuleReview {
+        let needs_backends = self.asker == Asker::ApiServer
+            || self.last_stage == FilterStage::BeforeDnat
+                && (self.job.find_checked_inputs().is_none()
+                    || self.reviewed.may_drop_behind_dnat
+                    || !self.lingering.is_empty());
         RuleReview {
-            last_stage,
+            asker: self.asker,
+            last_stage: self.last_stage,
             network: self.network.clone(),
-            frontends: frontends
-                .map(|frontend| (*frontend, self.is_virtual(frontend, maps)))
-                .collect(),
+            frontends: match needs_frontends {
+                true => ServedFrontend::list(maps, &self.host_addresses, needs_backends),
+                false => Vec::new(),
+            },
+            ends_in_table: self.ends_in_table,
+            lingering_forward_priority: self.lingering.forward_priority(),
         }
     }
 }

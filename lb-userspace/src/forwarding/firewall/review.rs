@@ -1,58 +1,130 @@
-//! Reads the host's rules, and decides for each frontend whether its new flows must ask them.
+//! Reads the host's rules, and decides for each frontend which of its new clients must ask them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
+    sync::Arc,
 };
 
 use ipnet::IpNet;
-use lb_common::{Frontend, Protocol};
+use lb_common::{
+    Frontend,
+    firewall::{Asker, Entrance, Questions},
+};
+use lb_datapath::PlannedQuestions;
 use lb_linux::net::nftables::{
-    EPHEMERAL_PORT, FilterStage, FilterTracer, Interface, PacketKind, PossibleEffects, TracedPacket,
+    ClientsByEffect, DroppingRule, FilterStage, FilterTracer, ForwardEnd, PossibleEffects, Sources,
+    TracedPacket,
 };
 
+use super::{
+    bans::{BansOnPath, find_bans_by_frontend, select_forward_priority},
+    inputs::{HostFacts, Ingress, ServedFrontend},
+};
 use crate::host::rule_job::RuleCheck;
 
-/// The one obstacle that also applies to the host's own addresses.
-const LATE_VERDICT: &str =
-    "a rule hands packets to a queue or to SYNPROXY, whose verdict comes too late";
+/// The number of networks that the questions of one entrance may tell apart.
+const MAX_NETWORKS_IN_LIST: usize = 4096;
+
+/// The reasons for which a question would keep out clients that the rules admit, or disturb the LAN.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("a rule hands their packets to a queue or to SYNPROXY, whose verdict comes too late")]
+    LateVerdict,
+    #[error("a rule changes their DSCP, by which the questions for a virtual IP get to INPUT")]
+    NewDscp,
+    #[error("a rule expects an address that is on an interface, which a virtual IP is not")]
+    AddressTest,
+    #[error(
+        "an interface that --interface leaves out would then answer ARP probes for the virtual IP"
+    )]
+    InterfaceLeftOut,
+    #[error(
+        "it admits them to this node's own API server, so they may be nodes that need the address"
+    )]
+    OpenOnlyAtNode,
+}
 
 /// The inputs of a review.
 #[derive(PartialEq)]
 pub(super) struct RuleReview {
+    pub(super) asker: Asker,
     pub(super) last_stage: FilterStage,
     pub(super) network: HostFacts,
-    /// The frontends, each with whether its address is a virtual IP that the host lacks.
-    pub(super) frontends: Vec<(Frontend, bool)>,
-}
-
-/// The facts about the host's interfaces that a review needs.
-#[derive(Clone, Default, PartialEq)]
-pub(super) struct HostFacts {
-    /// The interfaces on which clients may arrive.
-    pub(super) entrances: Vec<Interface>,
-    /// The subnets of the interfaces that `--interface` leaves without the programs.
-    pub(super) subnets_without_programs: Vec<IpNet>,
+    pub(super) frontends: Vec<ServedFrontend>,
+    /// Whether questions end in a table. `None` until the host has had an end point.
+    pub(super) ends_in_table: Option<bool>,
+    /// The priority at which forward questions end although no ban may be left.
+    pub(super) lingering_forward_priority: Option<i32>,
 }
 
 /// The result of a review.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(super) struct Reviewed {
     /// The effects of the rules on any incoming packet.
     pub(super) effects: PossibleEffects,
+    /// Whether a rule of a cluster's node may drop any packet behind DNAT.
+    pub(super) may_drop_behind_dnat: bool,
+    /// The frontends that ask.
+    pub(super) asking: BTreeSet<Frontend>,
     /// The frontends that ask nothing. One without an obstacle has no rule that can stop its clients.
-    pub(super) spared: BTreeMap<Frontend, Option<&'static str>>,
+    pub(super) spared: BTreeMap<Frontend, Option<Obstacle>>,
+    pub(super) questions: Arc<BTreeMap<Entrance, PlannedQuestions>>,
+    /// The priority at which forward questions end, if any are asked.
+    pub(super) forward_priority: Option<i32>,
+    /// Whether those questions apply a ban, and do not only linger.
+    pub(super) has_bans: bool,
+    /// For each frontend, a rule that drops clients about which it is not asked.
+    pub(super) bypasses: BTreeMap<Frontend, Bypass>,
+    /// The frontends that serve their ordinary clients without a question.
+    pub(super) open_to_neighbours: BTreeSet<Frontend>,
 }
+
+#[derive(PartialEq)]
+pub(super) struct Bypass {
+    pub(super) rule: DroppingRule,
+    pub(super) interface: String,
+    /// `None` for a rule behind DNAT.
+    pub(super) obstacle: Option<Obstacle>,
+}
+
+/// The clients of an entrance that do not get just the ordinary question.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct SpecialClients {
+    exempt: Sources,
+    /// The clients that get the forward question too, and its mark.
+    forward: Option<(Sources, u16)>,
+}
+
+/// The lists that have been built, because most entrances have the same one.
+type ListCache = BTreeMap<(SpecialClients, bool), Option<Arc<[(IpNet, Questions)]>>>;
 
 impl Reviewed {
     /// Returns the spared frontends, without those that were spared as virtual IPs but are on `host_addresses` now.
     pub(super) fn list_spared(&self, host_addresses: &BTreeSet<IpAddr>) -> BTreeSet<Frontend> {
         let spared = self.spared.iter().filter(|(frontend, obstacle)| {
-            obstacle.is_none_or(|obstacle| obstacle == LATE_VERDICT)
+            obstacle.is_none_or(|obstacle| obstacle == Obstacle::LateVerdict)
                 || !host_addresses.contains(&frontend.addr.to_ip())
         });
         spared.map(|(frontend, _)| *frontend).collect()
+    }
+
+    fn record_bypass(
+        &mut self,
+        frontend: Frontend,
+        ingress: &Ingress,
+        rule: Option<&DroppingRule>,
+        obstacle: Option<Obstacle>,
+    ) {
+        // The rules of FORWARD for a VPN or a guest bridge mostly check that the source is one of its own.
+        if let Some(rule) = rule.filter(|_| obstacle.is_some() || ingress.faces_clients) {
+            self.bypasses.entry(frontend).or_insert_with(|| Bypass {
+                rule: rule.clone(),
+                interface: ingress.interface.name.clone(),
+                obstacle,
+            });
+        }
     }
 }
 
@@ -60,59 +132,278 @@ impl RuleCheck for RuleReview {
     type Output = Reviewed;
 
     fn check_rules(&self, tracer: &mut FilterTracer) -> io::Result<Reviewed> {
-        let effects = tracer.find_possible_effects(None, self.last_stage)?;
-        let mut spared = BTreeMap::new();
-        for &(frontend, is_virtual) in self.frontends.iter().filter(|_| effects.may_stop) {
-            let (mut may_stop, mut obstacle) = (false, None);
-            for ingress in &self.network.entrances {
-                let packet = build_first_packet(&frontend, ingress);
-                let own = tracer.find_possible_effects(packet.as_ref(), self.last_stage)?;
-                let vip = is_virtual.then(|| frontend.addr.to_ip());
-                may_stop |= own.may_stop;
-                obstacle = obstacle.or(self.find_obstacle(own, vip));
+        let mut reviewed = Reviewed {
+            effects: tracer.find_possible_effects(None, self.last_stage)?,
+            may_drop_behind_dnat: self.last_stage == FilterStage::BeforeDnat
+                && tracer.may_drop_behind_dnat(None)?,
+            ..Reviewed::default()
+        };
+        let keeps_asking = self.lingering_forward_priority.is_some();
+        let bans_by_frontend = match reviewed.may_drop_behind_dnat || keeps_asking {
+            true => find_bans_by_frontend(&self.frontends, &self.network, keeps_asking, tracer)?,
+            false => BTreeMap::new(),
+        };
+        let of_bans = select_forward_priority(bans_by_frontend.values().flatten());
+        let forward_priority = of_bans.or(self.lingering_forward_priority);
+        let (mut questions, mut lists, mut asks_forward) =
+            (BTreeMap::new(), ListCache::new(), false);
+        for frontend in &self.frontends {
+            let mut special = BTreeMap::new();
+            let (may_stop, obstacle) =
+                self.review_ordinary_question(frontend, &mut special, &mut reviewed, tracer)?;
+            let paths = bans_by_frontend
+                .get(&frontend.key)
+                .map_or(&[][..], Vec::as_slice);
+            let priority = forward_priority.filter(|_| obstacle.is_none());
+            let mut has_forward = false;
+            for path in paths {
+                has_forward |= self.review_forward_question(
+                    (frontend, path),
+                    priority,
+                    &mut special,
+                    &mut reviewed,
+                    tracer,
+                )?;
             }
-            if !may_stop || obstacle.is_some() {
-                spared.insert(frontend, obstacle.filter(|_| may_stop));
+            if obstacle.is_some() || !(may_stop || has_forward) {
+                reviewed.spared.insert(frontend.key, obstacle);
+                continue;
+            }
+            asks_forward |= has_forward;
+            reviewed.asking.insert(frontend.key);
+            for (ifindex, clients) in special {
+                let entrance = Entrance {
+                    frontend: frontend.key,
+                    ifindex,
+                };
+                questions.extend(
+                    plan_questions(frontend, clients, &mut lists)
+                        .map(|planned| (entrance, planned)),
+                );
             }
         }
-        Ok(Reviewed { effects, spared })
+        Ok(Reviewed {
+            questions: Arc::new(questions),
+            forward_priority: forward_priority.filter(|_| asks_forward),
+            has_bans: asks_forward && of_bans.is_some(),
+            ..reviewed
+        })
     }
 }
 
 impl RuleReview {
-    /// Returns the reason for which a question would keep out clients that the rules admit, or disturb the LAN.
-    fn find_obstacle(&self, effects: PossibleEffects, vip: Option<IpAddr>) -> Option<&'static str> {
-        if effects.may_defer {
-            return Some(LATE_VERDICT);
+    /// Returns whether a rule may stop a client of `frontend`, and an obstacle that then concerns all of them. Adds the
+    /// clients with another obstacle to `special`.
+    fn review_ordinary_question(
+        &self,
+        frontend: &ServedFrontend,
+        special: &mut BTreeMap<u32, SpecialClients>,
+        reviewed: &mut Reviewed,
+        tracer: &mut FilterTracer,
+    ) -> io::Result<(bool, Option<Obstacle>)> {
+        if !reviewed.effects.may_stop {
+            return Ok((false, None));
         }
-        let vip = vip.filter(|_| self.last_stage == FilterStage::Input)?;
+        let needs_route = frontend.is_virtual && self.last_stage == FilterStage::Input;
+        let (mut may_stop, mut obstacle, mut paths) = (false, None, Vec::new());
+        for ingress in &self.network.ingresses {
+            let packet = frontend.build_first_packet(ingress);
+            let effects = tracer.find_possible_effects(Some(&packet), self.last_stage)?;
+            may_stop |= effects.may_stop;
+            obstacle = obstacle.or(self
+                .find_obstacle_to_route(effects, frontend.ip())
+                .filter(|_| needs_route));
+            let may_exempt = effects.may_defer
+                || needs_route && effects.may_set_tos
+                || self.asker == Asker::ApiServer && effects.may_stop;
+            paths.extend(
+                ingress
+                    .index_in_programs
+                    .filter(|_| may_exempt)
+                    .map(|index| (index, ingress, packet)),
+            );
+        }
+        if !may_stop || obstacle.is_some() {
+            return Ok((may_stop, obstacle.filter(|_| may_stop)));
+        }
+        for (index, ingress, packet) in paths {
+            let clients = tracer.sort_clients_by_effect(&packet, self.last_stage)?;
+            let exemptions = [
+                (Obstacle::LateVerdict, Some(clients.deferred.clone())),
+                (
+                    Obstacle::NewDscp,
+                    needs_route.then(|| clients.with_new_tos.clone()),
+                ),
+                (
+                    Obstacle::OpenOnlyAtNode,
+                    self.find_clients_of_own_server(frontend, packet, &clients, tracer)?,
+                ),
+            ];
+            for (obstacle, exempt) in exemptions {
+                let Some(exempt) = exempt.filter(|exempt| !exempt.is_empty()) else {
+                    continue;
+                };
+                if !can_be_listed(&exempt, frontend.ip()) {
+                    return Ok((true, Some(obstacle)));
+                }
+                reviewed.record_bypass(
+                    frontend.key,
+                    ingress,
+                    clients.find_drop_of(&exempt),
+                    Some(obstacle),
+                );
+                let neighbours = ingress.list_neighbours(frontend.ip());
+                if obstacle == Obstacle::OpenOnlyAtNode
+                    || !neighbours.is_empty() && (&neighbours - &exempt).is_empty()
+                {
+                    reviewed.open_to_neighbours.insert(frontend.key);
+                }
+                special.entry(index).or_default().exempt |= &exempt;
+            }
+        }
+        Ok((true, None))
+    }
+
+    /// Returns the reason for which the questions for `vip` cannot get to INPUT.
+    fn find_obstacle_to_route(&self, effects: PossibleEffects, vip: IpAddr) -> Option<Obstacle> {
         let mut subnets = self.network.subnets_without_programs.iter();
-        if effects.may_set_tos {
-            Some("a rule changes the DSCP, by which the questions for a virtual IP get to INPUT")
-        } else if effects.tests_address_of_interface || effects.tests_address_type && vip.is_ipv6()
-        {
-            Some("a rule expects an address that is on an interface, which a virtual IP is not")
-        } else if vip.is_ipv4() && subnets.any(|subnet| subnet.contains(&vip)) {
-            Some(
-                "an interface that --interface leaves out would then answer ARP probes for the virtual IP",
-            )
+        if effects.tests_address_of_interface || effects.tests_address_type && vip.is_ipv6() {
+            Some(Obstacle::AddressTest)
         } else {
-            None
+            (vip.is_ipv4() && subnets.any(|subnet| subnet.contains(&vip)))
+                .then_some(Obstacle::InterfaceLeftOut)
         }
+    }
+
+    /// Returns the clients to which the rules open the API server's port only on the node's own address. An administrator
+    /// who has written them so has not thought of the virtual IP, and shutting it would cut the workers off.
+    fn find_clients_of_own_server(
+        &self,
+        frontend: &ServedFrontend,
+        mut packet: TracedPacket,
+        at_vip: &ClientsByEffect,
+        tracer: &mut FilterTracer,
+    ) -> io::Result<Option<Sources>> {
+        let mut subnets = self
+            .network
+            .ingresses
+            .iter()
+            .flat_map(|ingress| &ingress.subnets);
+        let own = subnets.find(|subnet| subnet.contains(&frontend.ip()));
+        let Some(own) = own.filter(|_| self.asker == Asker::ApiServer) else {
+            return Ok(None);
+        };
+        let port = frontend
+            .remote_backend
+            .map(|server| server.port())
+            .filter(|port| *port != 0);
+        packet.destination = (own.addr(), port.unwrap_or(packet.destination.port())).into();
+        let at_node = tracer.sort_clients_by_effect(&packet, self.last_stage)?;
+        Ok(Some(
+            &(&at_node.passing - &at_vip.passing) - &at_vip.singled_out,
+        ))
+    }
+
+    /// Adds the clients that get a forward question with an end at `priority` to `special`. Returns whether there are any,
+    /// or may be once the kind of the end point is known.
+    fn review_forward_question(
+        &self,
+        (frontend, path): (&ServedFrontend, &BansOnPath<'_>),
+        priority: Option<i32>,
+        special: &mut BTreeMap<u32, SpecialClients>,
+        reviewed: &mut Reviewed,
+        tracer: &mut FilterTracer,
+    ) -> io::Result<bool> {
+        let is_wanted =
+            path.bans.find_last_priority().is_some() || self.lingering_forward_priority.is_some();
+        let end = match (priority.filter(|_| is_wanted), self.ends_in_table) {
+            (Some(priority), Some(false)) => Some(ForwardEnd::AtPriority(priority)),
+            (Some(_), Some(true)) => self
+                .network
+                .with_programs
+                .contains(&path.egress)
+                .then_some(ForwardEnd::AtEgress),
+            (Some(_), None) => {
+                reviewed.record_bypass(
+                    frontend.key,
+                    path.ingress,
+                    path.bans.find_first_drop(),
+                    None,
+                );
+                return Ok(true);
+            }
+            (None, _) => None,
+        };
+        let questions = end
+            .map(|end| tracer.plan_forward_questions(&path.bans, end))
+            .transpose()?;
+        let questions =
+            questions.filter(|questions| can_be_listed(&questions.clients, frontend.ip()));
+        let bypassed = (questions.as_ref()).map_or(path.bans.find_first_drop(), |questions| {
+            questions.bypassed.as_ref()
+        });
+        reviewed.record_bypass(frontend.key, path.ingress, bypassed, None);
+        let (mut clients, mark) = questions
+            .map(|questions| (questions.clients, questions.mark))
+            .unwrap_or_default();
+        let Some(index) = path.ingress.index_in_programs else {
+            return Ok(false);
+        };
+        // The VLANs of one interface share a plan, whose questions must be safe on each.
+        let forward = &mut special.entry(index).or_default().forward;
+        if let Some((on_other_vlan, other_mark)) = forward.take() {
+            clients = if other_mark == mark {
+                &clients & &on_other_vlan
+            } else {
+                Sources::default()
+            };
+        }
+        Ok(!forward.insert((clients, mark)).0.is_empty())
     }
 }
 
-/// Returns `None` for a port range, which is judged like any packet.
-fn build_first_packet(frontend: &Frontend, ingress: &Interface) -> Option<TracedPacket> {
-    let ip = frontend.addr.to_ip();
-    Some(TracedPacket {
-        ingress: Some(ingress.clone()),
-        egress: None,
-        sources: IpNet::new_assert(ip, 0).trunc(),
-        source_port: EPHEMERAL_PORT,
-        destination: (ip, frontend.port.get()).into(),
-        dnat_to: None,
-        protocol: Protocol::from_number(frontend.protocol).filter(|_| !frontend.is_range())?,
-        kind: PacketKind::First,
+/// Returns whether `clients`, or else the other addresses of the family of `ip`, are few enough networks for a list.
+fn can_be_listed(clients: &Sources, ip: IpAddr) -> bool {
+    let are_few = |clients: &Sources| clients.list_networks().nth(MAX_NETWORKS_IN_LIST).is_none();
+    are_few(clients) || are_few(&(&Sources::cover_family_of(ip) - clients))
+}
+
+/// Returns `None` if all clients get the ordinary question.
+fn plan_questions(
+    frontend: &ServedFrontend,
+    clients: SpecialClients,
+    lists: &mut ListCache,
+) -> Option<PlannedQuestions> {
+    let mark = clients.forward.as_ref().map(|(_, mark)| *mark);
+    let list = lists.entry((clients, frontend.ip().is_ipv4()));
+    let list = list.or_insert_with_key(|(clients, _)| build_list(clients, frontend.ip()));
+    Some(PlannedQuestions {
+        clients: list.clone()?,
+        forward: frontend.remote_backend.zip(mark),
     })
+}
+
+/// Lists the questions of all networks in the family of `ip`. The kind with the most networks becomes the default route.
+fn build_list(special: &SpecialClients, ip: IpAddr) -> Option<Arc<[(IpNet, Questions)]>> {
+    let forward = special
+        .forward
+        .as_ref()
+        .map(|(clients, _)| clients - &special.exempt)
+        .unwrap_or_default();
+    if forward.is_empty() && special.exempt.is_empty() {
+        return None;
+    }
+    let ordinary = &(&Sources::cover_family_of(ip) - &special.exempt) - &forward;
+    let mut kinds = [
+        (&special.exempt, Questions::NONE),
+        (&ordinary, Questions::FIRST),
+        (&forward, Questions::FIRST_AND_FORWARD),
+    ]
+    .map(|(clients, questions)| {
+        Vec::from_iter(clients.list_networks().map(|network| (network, questions)))
+    });
+    kinds.sort_by_key(Vec::len);
+    let [fewest, more, most] = kinds;
+    let default = (IpNet::new_assert(ip, 0).trunc(), most.first()?.1);
+    Some([default].into_iter().chain(fewest).chain(more).collect())
 }

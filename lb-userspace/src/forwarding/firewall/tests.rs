@@ -24,7 +24,7 @@ fn compile_maps(scope: Option<FirewallScope>) -> AppliedState {
 
 /// Describes the plans and the maps of a start in the order of the reconciles, on a host whose rules `may_stop` clients.
 fn describe_start(last_stage: FilterStage, predecessor: Predecessor, may_stop: bool) -> String {
-    let mut questions = FirewallQuestions::with_predecessor(predecessor, Some(last_stage));
+    let mut questions = FirewallQuestions::with_predecessor(predecessor, last_stage);
     questions.reviewed.effects.may_stop = may_stop;
     let mut applied = match predecessor {
         Predecessor::Absent => AppliedState::from_pinned_maps(MapImage::default()),
@@ -37,6 +37,7 @@ fn describe_start(last_stage: FilterStage, predecessor: Predecessor, may_stop: b
     let mut text = format!("{last_stage:?}, predecessor {predecessor:?}, may stop: {may_stop}\n");
     for has_own_programs in [false, true] {
         let plan = questions.plan_questions(&applied, has_own_programs);
+        let end_point = plan.firewall_end_point.as_known().unwrap();
         let routes = plan.question_routes.as_known().map(|routes| &routes.vips);
         applied = compile_maps(questions.describe_scope(has_own_programs));
         let asking = applied.bpf_map_contents.frontends.iter();
@@ -44,7 +45,7 @@ fn describe_start(last_stage: FilterStage, predecessor: Predecessor, may_stop: b
         writeln!(
             text,
             "  own programs: {has_own_programs}; end point {:?}, routes {routes:?}; then these ask: {:?}",
-            plan.firewall_end_point,
+            plan.firewall_end_point.as_known().map(|planned| planned.map(|planned| planned.last_stage)),
             Vec::from_iter(asking.map(|(frontend, _)| frontend.addr.to_ip()))
         )
         .unwrap();

@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use naru_lab::ServiceSpec;
+
 use crate::support::{
     cgroup::CgroupScene,
     finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
-    scene::{Scene, URL, assert_contains_all, cli_json, json_rows, string_field, wait_until},
+    probe,
+    scene::{Scene, VIP, assert_contains_all, cli_json, json_rows, string_field, wait_until},
 };
 
 /// Rules of the kinds that Docker, Calico, Flannel, kube-proxy and firewalld install by themselves.
@@ -31,7 +34,7 @@ nft 'table ip other { chain ports { type filter hook prerouting priority raw; tc
 iptables -t raw -A PREROUTING -p tcp -m multiport --dports 23,81:90 -j DROP
 iptables -t raw -A PREROUTING -p tcp --tcp-flags SYN,FIN SYN,FIN -j DROP";
 
-/// The rules that add a chain `users`, with the table in which it is.
+/// The rules that add a chain `users`, with the table in which it is. `PORT` stands for that of a frontend.
 const USERS_RULES: [(&str, &str); 8] = [
     (
         "inet mine",
@@ -39,31 +42,31 @@ const USERS_RULES: [(&str, &str); 8] = [
     ),
     (
         "ip mangle",
-        "iptables -t mangle -A users -i eth0 -d 192.168.56.0/28 -p tcp --dport 80 -j DROP",
+        "iptables -t mangle -A users -i eth0 -d 192.168.56.0/28 -p tcp --dport PORT -j DROP",
     ),
     (
         "ip raw",
-        "iptables -t raw -A users -s 198.51.100.0/24 -p tcp --syn -m multiport --dports 22,79:80 -j DROP",
+        "iptables -t raw -A users -s 198.51.100.0/24 -p tcp --syn -m multiport --dports 22,999:PORT -j DROP",
     ),
     (
         "ip mangle",
         "iptables -t mangle -A users -s 198.51.100.7 -j MARK --set-mark 4; iptables -t mangle -A users -m mark --mark 4 -j DROP",
     ),
     (
-        "ip filter",
-        "iptables -A users -s 192.168.56.0/24 -j RETURN; iptables -A users -i eth0 -m conntrack --ctstate NEW -j REJECT",
+        "inet mine",
+        "nft add chain inet mine users '{ type filter hook prerouting priority raw; ip saddr { 198.51.100.1, 203.0.113.0/24 } tcp dport { 22, 990-PORT } drop; }'",
     ),
     (
         "inet mine",
-        "nft add chain inet mine users '{ type filter hook prerouting priority raw; ip saddr { 198.51.100.1, 203.0.113.0/24 } tcp dport { 22, 70-90 } drop; }'",
-    ),
-    (
-        "inet mine",
-        "nft add chain inet mine users '{ type filter hook prerouting priority mangle; ip daddr . tcp dport { 192.168.56.11 . 80, 10.0.0.1 . 1 } drop; }'",
+        "nft add chain inet mine users '{ type filter hook prerouting priority mangle; ip daddr . tcp dport { 192.168.56.11 . PORT, 10.0.0.1 . 1 } drop; }'",
     ),
     (
         "inet mine",
         "nft add chain inet mine users '{ type filter hook prerouting priority mangle; policy drop; iifname != eth0 accept; ip saddr { 192.168.56.0/24, 10.244.0.0/16 } accept; }'",
+    ),
+    (
+        "ip filter",
+        "iptables -A users -s 192.168.56.0/24 -j RETURN; iptables -A users -i eth0 -m conntrack --ctstate NEW -j REJECT",
     ),
 ];
 
@@ -77,42 +80,39 @@ fn list_bypassed_chains(scene: &Scene) -> Vec<String> {
 }
 
 #[test]
-fn each_chain_that_filters_clients_is_asked_or_named_and_stock_rules_are_not() {
+fn each_chain_that_filters_clients_is_asked_and_stock_rules_are_not() {
     assert_only_users_chains_count(false);
 }
 
 #[test]
-fn the_chains_of_iptables_legacy_are_asked_or_named_too() {
+fn the_chains_of_iptables_legacy_are_asked_too() {
     assert_only_users_chains_count(true);
 }
 
+/// Gives each rule a frontend of its own, because the questions of one go on after its rule has gone.
 fn assert_only_users_chains_count(is_legacy: bool) {
     let scene = Scene::new();
-    let (program, prefix) = if is_legacy {
-        ("iptables-legacy ", "ip legacy-")
+    let program = if is_legacy {
+        "iptables-legacy "
     } else {
-        ("iptables ", "ip ")
+        "iptables "
     };
     let run = |script: &str| {
         let script = script.replace("iptables ", program);
-        scene
-            .node()
-            .run_shell(&format!("set -e\n{script}"))
-            .unwrap()
+        (scene.node().run_shell(&format!("set -e\n{script}"))).unwrap()
     };
-    let is_client_asked_about = || {
+    let is_asked_about = |port: u16| {
         let before = scene.verdict_count("tc-ingress", "firewall_asked");
         // Some of the rules shut this client out.
-        let _ = scene
-            .client()
-            .with_timeout(Duration::from_millis(200))
-            .get(URL);
+        let timeout = Duration::from_millis(200);
+        let _ =
+            probe::connect_with_timeout(scene.lab.netns("client"), 0, (VIP, port).into(), timeout);
         scene.verdict_count("tc-ingress", "firewall_asked") > before
     };
     run(STOCK_RULES);
     run("nft add table inet mine");
-    for (number, (table, rule)) in USERS_RULES.into_iter().enumerate() {
-        let chain = format!("users{number}");
+    for (port, (table, rule)) in (1000..).zip(USERS_RULES) {
+        let chain = format!("users{port}");
         let removal = match table.strip_prefix("ip ") {
             Some(name) => {
                 let caller = if name == "filter" {
@@ -128,16 +128,25 @@ fn assert_only_users_chains_count(is_legacy: bool) {
             None if is_legacy => continue,
             None => format!("nft flush chain {table} {chain}; nft delete chain {table} {chain}"),
         };
-        // The first rule on a packet's path hides the others, so each is tried alone.
-        run(&rule.replace("users", &chain));
-        if table == "ip filter" {
-            let expected = [format!("{table} {chain}").replace("ip ", prefix)];
-            wait_until(rule, || list_bypassed_chains(&scene) == expected);
-        } else {
-            wait_until(rule, is_client_asked_about);
-        }
+        let service = ServiceSpec {
+            port,
+            name: format!("port{port}"),
+            ..ServiceSpec::nest_server()
+        };
+        scene
+            .manifests
+            .write_endpoints(&service, scene.pods())
+            .unwrap();
+        scene.manifests.write_service(&service).unwrap();
+        wait_until("the stock rules ask nothing", || {
+            probe::connect(scene.lab.netns("client"), 0, (VIP, port).into()).is_ok()
+                && !is_asked_about(port)
+        });
+        run(&rule
+            .replace("users", &chain)
+            .replace("PORT", &port.to_string()));
+        wait_until(rule, || is_asked_about(port));
         run(&removal);
-        wait_until("nothing is asked", || !is_client_asked_about());
     }
     wait_until("no chain is named", || {
         list_bypassed_chains(&scene).is_empty()

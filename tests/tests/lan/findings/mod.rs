@@ -9,6 +9,7 @@ pub mod errors;
 pub mod false_witnesses;
 pub mod filter_rules;
 pub mod firewall_remedies;
+mod forward_bans;
 mod host;
 pub mod host_faults;
 mod kubernetes;

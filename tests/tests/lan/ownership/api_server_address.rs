@@ -21,6 +21,8 @@ use lb_linux::net::reset_host_tcp_connections;
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
 
 use crate::support::{
+    HIDE_BTF,
+    finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
     probe,
     scene::{self, NODE, VIP, json_rows, naru_binary, wait_until},
 };
@@ -405,4 +407,68 @@ fn bad_addresses_for_the_manifest_are_refused_with_a_remedy() {
         );
         assert!(error.contains(expected), "{args}: {error}");
     }
+}
+
+#[test]
+fn the_firewall_judges_the_clients_of_both_agents_and_keeps_the_nodes_served() {
+    let (lab, manifests) = scene::build_lab(scene::topology_with_pods(3));
+    let node = lab.netns(NODE);
+    let list_traces = || {
+        node.run_shell(
+            "ip rule; ip route show table all proto 78; nft list tables | grep naru || true",
+        )
+        .unwrap()
+    };
+    let original = list_traces();
+    let set_firewall = |rules: &str| {
+        node.run_shell(&format!(
+            "nft 'flush ruleset; table inet host {{
+                 chain raw {{ type filter hook prerouting priority raw; ip saddr 192.168.56.103 tcp dport 80 drop; }}
+                 chain input {{ type filter hook input priority 0; fib daddr type != {{ local, multicast }} drop
+                     ip saddr 192.168.56.101 accept; {rules}; tcp dport 6443 drop; }}; }}'"
+        ))
+        .unwrap();
+    };
+    set_firewall("ip saddr 192.168.56.1 tcp dport 6443 accept");
+    let hide_btf = |options: AgentOptions| options.with_launcher(HIDE_BTF.map(String::from).into());
+    let api_node = ControlPlaneNode::start(&lab, NODE, &hide_btf(write_agent_files(&lab)));
+    let other_agent = lab
+        .start_agent(NODE, hide_btf(scene::agent_options(&manifests)))
+        .unwrap();
+    let wait_for_allow_list = |frontend: SocketAddr| {
+        wait_until(&format!("only the client reaches {frontend}"), || {
+            let connect = |machine| {
+                probe::connect_with_timeout(
+                    lab.netns(machine),
+                    0,
+                    frontend,
+                    Duration::from_millis(300),
+                )
+            };
+            connect("client").is_ok() && connect("nuc03").is_err()
+        });
+    };
+    let frontends = [api_address(&lab), (VIP, 80).into()];
+    frontends.into_iter().for_each(wait_for_allow_list);
+    assert_eq!(find_finding(&api_node.agent, "filter-bypassed"), None);
+
+    // A rule that names the node's own address has admitted the workers all along.
+    set_firewall("ip saddr 192.168.56.1 ip daddr 192.168.56.101 tcp dport 6443 accept");
+    wait_for_finding(&api_node.agent, "filter-bypassed", "warning");
+    frontends.into_iter().for_each(wait_for_allow_list);
+
+    set_firewall("ip saddr 192.168.56.1 tcp dport 6443 accept");
+    wait_until_cleared(&api_node.agent, "filter-bypassed");
+    let routes = node
+        .run_shell("ip rule; ip route show table all proto 78")
+        .unwrap();
+    api_node.agent.kill().unwrap();
+    other_agent.detach().unwrap();
+    assert_eq!(
+        node.run_shell("ip rule; ip route show table all proto 78")
+            .unwrap(),
+        routes
+    );
+    api_node.agent.detach().unwrap();
+    assert_eq!(list_traces(), original);
 }

@@ -5,7 +5,7 @@ use std::io;
 use super::{
     client::SetElement,
     packet::{Operand, PacketView},
-    ruleset::{Expression, Verdict},
+    ruleset::{Expression, Verdict, XT_CONNTRACK_STATE_ONLY},
 };
 
 /// The share of the traced packets that fulfil a condition. That of several conditions is the least.
@@ -165,14 +165,15 @@ impl PacketView<'_> {
             }
             ("conntrack", 2 | 3) => {
                 const DNAT_STATE_BIT: u32 = 1 << 7;
+                const UNTRACKED_STATE_BIT: u32 = 1 << 8;
                 let (conditions, inversions, states) =
                     (read_u16(146)?, read_u16(148)?, read_u16(150)?);
-                let state =
-                    self.conntrack_state() | (DNAT_STATE_BIT * u32::from(self.is_translated()));
+                let state = self.conntrack_state().unwrap_or(UNTRACKED_STATE_BIT)
+                    | (DNAT_STATE_BIT * u32::from(self.is_translated()));
                 let has_state = u32::from(states) & state != 0;
-                // The lowest bit stands for the state, and bit 13 marks the alias `-m state`.
+                // The lowest bit stands for the state.
                 match conditions & 1 == 0 || has_state == (inversions & 1 == 0) {
-                    true if conditions & !(1 | 1 << 13) != 0 => Share::Some,
+                    true if conditions & !XT_CONNTRACK_STATE_ONLY != 0 => Share::Some,
                     is_in_state => Share::from_bool(is_in_state),
                 }
             }
@@ -187,8 +188,8 @@ impl PacketView<'_> {
                         && has_type(read_u16(2)?, packet.egress.is_none(), inversions & 2),
                 )
             }
-            ("mark", 1) if !self.may_be_marked => {
-                Share::from_bool(read_u32(0)? == 0).invert_if(*info.get(8)? != 0)
+            ("mark", 1) if let Some(mark) = self.mark => {
+                Share::from_bool(mark & read_u32(4)? == read_u32(0)?).invert_if(*info.get(8)? != 0)
             }
             (
                 "set" | "iprange" | "mac" | "geoip" | "mark" | "connmark" | "limit" | "hashlimit"

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::packet::FilterStage;
 
-/// The name of Naru's own table, in the family `inet`.
+/// The name of Naru's own table in the family `inet`, and the start of that of the API server's agent.
 pub(super) const QUESTION_TABLE: &str = "naru_questions";
 
 /// The families of tables that can drop IP packets, with the kernel's `NFPROTO_*` numbers.
@@ -49,8 +49,12 @@ pub struct ChainName {
 impl ChainName {
     /// Returns whether kube-proxy or kube-router has written the chain.
     pub(super) fn is_of_service_proxy(&self) -> bool {
-        self.table == "kube-proxy" || self.name.starts_with("KUBE-")
+        self.table == "kube-proxy" || is_name_of_service_proxy(&self.name)
     }
+}
+
+pub(super) fn is_name_of_service_proxy(chain: &str) -> bool {
+    chain.starts_with("KUBE-")
 }
 
 impl fmt::Display for ChainName {

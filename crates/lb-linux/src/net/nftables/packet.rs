@@ -89,7 +89,9 @@ pub(super) struct PacketView<'a> {
     pub(super) sources: IpNet,
     pub(super) destination: SocketAddr,
     pub(super) stage: FilterStage,
-    pub(super) may_be_marked: bool,
+    /// `None` if the mark is not known.
+    pub(super) mark: Option<u32>,
+    pub(super) is_tracked: bool,
 }
 
 /// The bytes of a register, once with all unknown bits cleared and once with them set.
@@ -97,11 +99,7 @@ pub(super) type Operand = [Vec<u8>; 2];
 
 impl TracedPacket {
     /// Returns the packet as it is in `stage`, or `None` if it does not pass that.
-    pub(super) fn view_in(
-        &self,
-        stage: FilterStage,
-        may_be_marked: bool,
-    ) -> Option<PacketView<'_>> {
+    pub(super) fn view_in(&self, stage: FilterStage, mark: Option<u32>) -> Option<PacketView<'_>> {
         let (is_received, is_sent) = (self.ingress.is_some(), self.egress.is_some());
         let is_on_path = match stage {
             FilterStage::BeforeDnat | FilterStage::AfterDnat => is_received,
@@ -117,7 +115,8 @@ impl TracedPacket {
             destination: translated.unwrap_or(self.destination),
             stage,
             // Sockets and the nat table set marks too.
-            may_be_marked: may_be_marked || !is_received || translated.is_some(),
+            mark: mark.filter(|_| is_received && translated.is_none()),
+            is_tracked: true,
         })
     }
 }
@@ -127,13 +126,11 @@ impl PacketView<'_> {
         self.packet.dnat_to.is_some() && self.stage > FilterStage::BeforeDnat
     }
 
-    /// Returns the bit of the state `NEW` or `ESTABLISHED`, which nftables and iptables share.
-    pub(super) fn conntrack_state(&self) -> u32 {
-        if self.packet.kind == PacketKind::First {
-            8
-        } else {
-            2
-        }
+    /// Returns the bit of the state `NEW` or `ESTABLISHED`, which nftables and iptables share. That of an untracked packet
+    /// differs.
+    pub(super) fn conntrack_state(&self) -> Option<u32> {
+        let is_first = self.packet.kind == PacketKind::First;
+        self.is_tracked.then_some(if is_first { 8 } else { 2 })
     }
 
     pub(super) const fn tcp_flags(&self) -> u8 {
@@ -168,8 +165,9 @@ impl PacketView<'_> {
         // The keys are NFT_META_PROTOCOL, MARK, IIF, OIF, IIFNAME, OIFNAME, NFPROTO, L4PROTO and PKTTYPE.
         Some(match key {
             1 => build_known(if is_ipv6 { &[0x86, 0xdd] } else { &[8, 0] }),
-            3 if self.may_be_marked => build_unknown(4),
-            3 => build_known(&[0; 4]),
+            3 => self
+                .mark
+                .map_or_else(|| build_unknown(4), |mark| build_known(&mark.to_ne_bytes())),
             4 => build_known(&ingress.index.to_ne_bytes()),
             5 => build_known(&egress.index.to_ne_bytes()),
             6 => build_known(&pad_name(&ingress.name)),
@@ -183,9 +181,15 @@ impl PacketView<'_> {
 
     pub(super) fn load_conntrack(&self, key: u32) -> Option<Operand> {
         const IPS_DST_NAT: u32 = 1 << 5;
+        const UNTRACKED_STATE_BIT: u32 = 1 << 6;
         // The keys are NFT_CT_STATE, STATUS and MARK.
         Some(match key {
-            0 => build_known(&self.conntrack_state().to_ne_bytes()),
+            0 => build_known(
+                &self
+                    .conntrack_state()
+                    .unwrap_or(UNTRACKED_STATE_BIT)
+                    .to_ne_bytes(),
+            ),
             2 => build_known(&(IPS_DST_NAT * u32::from(self.is_translated())).to_ne_bytes()),
             3 => build_unknown(4),
             _ => return None,

@@ -85,6 +85,39 @@ pub(super) enum Expression {
     Unknown,
 }
 
+impl Expression {
+    pub(super) const fn is_load(&self) -> bool {
+        matches!(
+            self,
+            Self::LoadPayload { .. } | Self::LoadMeta { .. } | Self::LoadConntrack { .. }
+        )
+    }
+
+    pub(super) fn is_limit(&self) -> bool {
+        match self {
+            Self::XtMatch { name, .. } => name.ends_with("limit"),
+            other => *other == Self::Limit,
+        }
+    }
+
+    /// Returns whether the expression reads more of a conntrack entry than its state and status.
+    pub(super) fn reads_connection(&self) -> bool {
+        match self {
+            // The keys are NFT_CT_STATE and NFT_CT_STATUS.
+            Self::LoadConntrack { key } => ![0, 2].contains(key),
+            Self::XtMatch { name, info, .. } if name == "conntrack" => {
+                let conditions = info.get(146..).and_then(|rest| rest.first_chunk());
+                conditions
+                    .is_none_or(|bits| u16::from_ne_bytes(*bits) & !XT_CONNTRACK_STATE_ONLY != 0)
+            }
+            _ => false,
+        }
+    }
+}
+
+/// The conditions of `xt_conntrack` that concern only the state. Bit 13 marks the alias `-m state`.
+pub(super) const XT_CONNTRACK_STATE_ONLY: u16 = 1 | 1 << 13;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Drop,

@@ -16,6 +16,7 @@ use super::{
     names::{ChainName, DroppingRule, QUESTION_TABLE, TableFamily},
     packet::{FilterStage, PacketView, TracedPacket},
     ruleset::{BaseChain, Expression, Rule, Verdict},
+    sources::Sources,
 };
 
 /// The effect of the host's filter rules on a packet.
@@ -42,11 +43,6 @@ impl FilterTrace {
         drops.find_map(|(key, rule)| (!other.drops.contains_key(key)).then_some(rule))
     }
 
-    /// Returns a rule behind `stage` that may drop this packet.
-    pub fn find_drop_behind(&self, stage: FilterStage) -> Option<&DroppingRule> {
-        self.drops.values().find(|rule| rule.stage > stage)
-    }
-
     /// Returns whether each rule that may drop this packet still applies to `other` once the suggested command
     /// has let that past `opened`.
     pub fn keeps_drops_in(&self, other: &Self, opened: &DroppingRule) -> bool {
@@ -68,9 +64,10 @@ impl FilterTrace {
 /// kube-proxy may have written a hundred thousand others.
 #[derive(Default)]
 pub struct FilterTracer {
-    pub(super) base_chains: Vec<BaseChain>,
+    pub(super) base_chains: Rc<[BaseChain]>,
     rules_by_chain: BTreeMap<ChainName, Rc<[Rule]>>,
     elements_by_set_and_key: BTreeMap<(ChainName, String, Vec<u8>), Option<SetElement>>,
+    pub(super) sources_by_set: BTreeMap<(ChainName, String), Option<Sources>>,
 }
 
 /// A packet's walk through one base chain and the chains that it calls.
@@ -99,24 +96,22 @@ impl FilterTracer {
     ///
     /// Fails if the chains cannot be read.
     pub fn open(has_nftables: bool, legacy_tables: &[LegacyTable]) -> io::Result<Self> {
-        let mut tracer = Self::default();
+        let (mut tracer, mut base_chains) = (Self::default(), Vec::new());
         if has_nftables {
-            tracer.base_chains = client::list_base_chains()?;
-            tracer
-                .base_chains
-                .retain(|chain| !chain.is_nat && chain.name.table != QUESTION_TABLE);
+            base_chains = client::list_base_chains()?;
+            base_chains
+                .retain(|chain| !chain.is_nat && !chain.name.table.starts_with(QUESTION_TABLE));
         }
-        for (base_chains, rules_by_chain) in legacy_tables.iter().map(LegacyTable::convert) {
-            tracer.base_chains.extend(base_chains);
+        for (of_table, rules_by_chain) in legacy_tables.iter().map(LegacyTable::convert) {
+            base_chains.extend(of_table);
             tracer.rules_by_chain.extend(
                 rules_by_chain
                     .into_iter()
                     .map(|(chain, rules)| (chain, rules.into())),
             );
         }
-        tracer
-            .base_chains
-            .sort_by_key(|chain| (find_stage(chain), chain.priority));
+        base_chains.sort_by_key(|chain| (find_stage(chain), chain.priority));
+        tracer.base_chains = base_chains.into();
         Ok(tracer)
     }
 
@@ -126,13 +121,13 @@ impl FilterTracer {
     ///
     /// Fails if the rules cannot be read.
     pub fn trace_packet(&mut self, packet: &TracedPacket) -> io::Result<FilterTrace> {
-        let (mut trace, mut may_be_marked) = (FilterTrace::default(), false);
+        let (mut trace, mut mark) = (FilterTrace::default(), Some(0));
         let chains = self
             .base_chains
             .iter()
             .filter(|chain| is_called_for(chain, packet));
         for chain in Vec::from_iter(chains.cloned()) {
-            let view = find_stage(&chain).and_then(|stage| packet.view_in(stage, may_be_marked));
+            let view = find_stage(&chain).and_then(|stage| packet.view_in(stage, mark));
             let Some(view) = view.filter(|_| trace.certain_drop.is_none()) else {
                 continue;
             };
@@ -149,7 +144,7 @@ impl FilterTracer {
             if !is_decided && chain.has_drop_policy && !is_exempt {
                 walk.record_drop(&chain.name, None, Reach::default());
             }
-            may_be_marked = walk.view.may_be_marked;
+            mark = walk.view.mark;
         }
         Ok(trace)
     }
@@ -263,8 +258,9 @@ impl FilterTracer {
             }
         }
         walk.may_be_accepted |= may_accept && share == Share::Unknown;
-        walk.view.may_be_marked |=
-            share != Share::None && rule.expressions.contains(&Expression::SetMark);
+        if share != Share::None && rule.expressions.contains(&Expression::SetMark) {
+            walk.view.mark = None;
+        }
         if share >= Share::Some && view.stage == FilterStage::BeforeDnat {
             walk.trace
                 .matched_rules

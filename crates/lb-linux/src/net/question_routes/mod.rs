@@ -15,13 +15,15 @@
 //! ```text
 //! local VIP dev naru-hidden table local            and the rule `lookup local suppress_ifgroup 20034`
 //! ```
+//!
+//! The routes of two agents on one host differ in their metric. They share the rules, which stay while either needs them.
 
 mod routes;
 mod rules;
 
 use std::{collections::BTreeSet, io, net::IpAddr};
 
-use lb_common::firewall::QUESTION_TOS;
+use lb_common::firewall::{Asker, QUESTION_TOS};
 use nix::net::if_::if_nametoindex;
 use rtnetlink::{
     LinkUnspec, LinkVeth,
@@ -46,6 +48,8 @@ const HIDING_VETH: [&str; 2] = ["naru-hidden", "naru-hidden1"];
 /// The virtual IPs that the host must route for questions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct QuestionRoutes {
+    /// The agent that asks.
+    pub asker: Asker,
     /// The addresses whose questions must reach INPUT.
     pub vips: BTreeSet<IpAddr>,
     /// Whether the IPv4 addresses need hidden routes too.
@@ -53,7 +57,7 @@ pub struct QuestionRoutes {
 }
 
 impl QuestionRoutes {
-    /// Gives the host these routes and their rules, and removes all others that Naru has added for questions.
+    /// Gives the host these routes and their rules, and removes all others that this agent has added for questions.
     ///
     /// # Errors
     ///
@@ -86,12 +90,17 @@ impl QuestionRoutes {
             .iter()
             .copied()
             .filter(|vip| vip.is_ipv4() == is_ipv4);
-        let mut wanted = OwnRoute::list_for_questions(vips.clone());
+        let mut wanted = OwnRoute::list_for_questions(self.asker, vips.clone());
         if is_ipv4 && self.needs_rule(family) {
             edit_rules(family, rules::hide_routes)?;
-            wanted.extend(OwnRoute::list_hidden(vips, ensure_hiding_veth()?));
+            wanted.extend(OwnRoute::list_hidden(
+                self.asker,
+                vips,
+                ensure_hiding_veth()?,
+            ));
         }
-        let installed = OwnRoute::list_installed(family)?;
+        let mut installed = OwnRoute::list_installed(family)?;
+        installed.retain(|route| route.find_asker() == self.asker);
         for route in wanted.difference(&installed) {
             route.add()?;
         }
@@ -100,7 +109,11 @@ impl QuestionRoutes {
         }
         self.sync_rules_of_family(family)?;
         match if_nametoindex(HIDING_VETH[0]) {
-            Ok(index) if is_ipv4 && !self.needs_rule(family) => {
+            Ok(index)
+                if is_ipv4
+                    && !self.needs_rule(family)
+                    && !self.does_other_agent_need_rule(family)? =>
+            {
                 let link = LinkUnspec::new_with_index(index).build();
                 send_change(RouteNetlinkMessage::DelLink(link), 0)
             }
@@ -111,12 +124,19 @@ impl QuestionRoutes {
     fn sync_rules_of_family(&self, family: AddressFamily) -> io::Result<()> {
         edit_rules(family, |current| {
             let of_host = rules::restore_rules_of_host(current);
-            match (self.needs_rule(family), family) {
+            let is_needed = self.needs_rule(family)
+                || of_host != current && self.does_other_agent_need_rule(family)?;
+            match (is_needed, family) {
                 (false, _) => Ok(of_host),
                 (true, AddressFamily::Inet) => rules::hide_routes(&of_host),
                 (true, _) => rules::insert_question_rule(&of_host),
             }
         })
+    }
+
+    fn does_other_agent_need_rule(&self, family: AddressFamily) -> io::Result<bool> {
+        let installed = OwnRoute::list_installed(family)?;
+        Ok((installed.iter()).any(|route| route.find_asker() != self.asker && route.needs_rule()))
     }
 
     fn needs_rule(&self, family: AddressFamily) -> bool {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, io, net::IpAddr};
 
 use ipnet::IpNet;
 use lb_common::{
-    firewall::{HIDDEN_CANARY, QUESTION_TOS},
+    firewall::{Asker, HIDDEN_CANARY, QUESTION_TOS},
     internal::LOOPBACK_IFINDEX,
 };
 use nix::libc::ENOENT;
@@ -27,6 +27,7 @@ use crate::net::{
 const DEFAULT_TABLE: u32 = 253;
 /// The metric of the routes. The kernel's route for an address of the host has 0, and so comes first.
 const METRIC: u32 = 9999;
+const METRIC_OF_API_SERVER: u32 = 9998;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OwnRoute {
@@ -40,12 +41,15 @@ pub(super) struct OwnRoute {
 
 impl OwnRoute {
     /// Returns the routes that take the questions for `vips` to INPUT.
-    pub(super) fn list_for_questions(vips: impl Iterator<Item = IpAddr>) -> BTreeSet<Self> {
+    pub(super) fn list_for_questions(
+        asker: Asker,
+        vips: impl Iterator<Item = IpAddr>,
+    ) -> BTreeSet<Self> {
         let mut routes = BTreeSet::new();
         for vip in vips {
-            let route = Self::build(LOCAL_TABLE, vip, Some(LOOPBACK_IFINDEX));
+            let route = Self::build(asker, LOCAL_TABLE, vip, Some(LOOPBACK_IFINDEX));
             if vip.is_ipv4() {
-                let canary = Self::build(DEFAULT_TABLE, HIDDEN_CANARY.into(), None);
+                let canary = Self::build(asker, DEFAULT_TABLE, HIDDEN_CANARY.into(), None);
                 routes.extend([
                     canary,
                     Self {
@@ -65,11 +69,12 @@ impl OwnRoute {
 
     /// Returns the hidden routes of `vips` and of the canary, which lead to `interface`.
     pub(super) fn list_hidden(
+        asker: Asker,
         vips: impl Iterator<Item = IpAddr>,
         interface: u32,
     ) -> impl Iterator<Item = Self> {
         let addresses = vips.chain([HIDDEN_CANARY.into()]);
-        addresses.map(move |ip| Self::build(LOCAL_TABLE, ip, Some(interface)))
+        addresses.map(move |ip| Self::build(asker, LOCAL_TABLE, ip, Some(interface)))
     }
 
     pub(super) fn list_installed(family: AddressFamily) -> io::Result<BTreeSet<Self>> {
@@ -107,12 +112,24 @@ impl OwnRoute {
         send_blocking_request(NETLINK_ROUTE, NLM_F_REQUEST | NLM_F_ACK, request).map(drop)
     }
 
-    fn build(table: u32, destination: IpAddr, interface: Option<u32>) -> Self {
+    pub(super) const fn find_asker(&self) -> Asker {
+        Asker::new(self.metric == METRIC_OF_API_SERVER)
+    }
+
+    /// Returns whether this is a hidden route, or one for IPv6.
+    pub(super) const fn needs_rule(&self) -> bool {
+        self.tos == 0 && self.interface.is_some()
+    }
+
+    fn build(asker: Asker, table: u32, destination: IpAddr, interface: Option<u32>) -> Self {
         Self {
             table,
             destination: destination.into(),
             tos: 0,
-            metric: METRIC,
+            metric: match asker {
+                Asker::Services => METRIC,
+                Asker::ApiServer => METRIC_OF_API_SERVER,
+            },
             interface,
         }
     }

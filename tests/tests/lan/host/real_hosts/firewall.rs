@@ -1,34 +1,30 @@
 //! The host's firewall judges the clients of a file's services as it would those of a proxy.
 
+mod containers;
 mod killed_starts;
 mod queues;
+mod reloads;
 mod routing;
 
 use std::{io::ErrorKind, time::Duration};
 
-use naru_lab::{Agent, Topology};
+use naru_lab::{Agent, IpFamilies, Topology};
 
 use super::{CLIENT, FAR, Hosts, NODES, SERVER, configure_both_families, start_server};
 use crate::support::{
+    HIDE_BTF,
     capture::{Capture, send_frame},
-    finding_queries::{extract_quoted_remedy, wait_for_own_finding, wait_until_cleared},
+    finding_queries::{
+        extract_quoted_remedy, find_finding, wait_for_own_finding, wait_until_cleared,
+    },
     group::{join_group, write_config, write_file},
     probe,
-    scene::{NODE, NODE_ADDRESS, VIP, cli_json, json_rows, wait_until},
+    scene::{NODE, NODE_ADDRESS, VIP, assert_contains_all, cli_json, json_rows, wait_until},
 };
 
 /// The checks of ufw, which drops invalid packets and those for other addresses than the host's.
 const UFW_BASE: &str = "ct state established,related accept; ct state invalid drop; iif lo accept
     meta l4proto { icmp, ipv6-icmp } accept; meta nfproto ipv4 fib daddr type != local drop; udp dport 7947 accept";
-/// Runs an agent as on a kernel without BTF, which has no netfilter links.
-const HIDE_BTF: [&str; 6] = [
-    "unshare",
-    "--mount",
-    "sh",
-    "-ec",
-    "mount -t tmpfs none /sys/kernel/btf; exec \"$@\"",
-    "sh",
-];
 
 impl Hosts {
     /// Replaces all rules of `machine` by a firewall that admits only what `rules` accept.
@@ -52,6 +48,14 @@ impl Hosts {
         wait_until("the client is shut out", || {
             self.try_connect(machine, to).is_some()
         });
+    }
+
+    fn start_agent_by(&self, launcher: &[&str], config: &str, args: &[&str]) -> Agent {
+        let launcher = Vec::from_iter(launcher.iter().map(ToString::to_string));
+        let options = write_config(&self.lab, config)
+            .args(args)
+            .with_launcher(launcher);
+        self.lab.start_agent(NODE, options).unwrap()
     }
 
     fn list_routing_rules(&self) -> String {
@@ -87,9 +91,7 @@ fn assert_allow_list_applies(launcher: &[&str]) {
     );
     let config = config.replacen('[', &format!("[{direct}"), 1);
     let original_rules = hosts.list_routing_rules();
-    let options = write_config(&hosts.lab, &config)
-        .with_launcher(Vec::from_iter(launcher.iter().map(ToString::to_string)));
-    let agent = hosts.lab.start_agent(NODE, options).unwrap();
+    let agent = hosts.start_agent_by(launcher, &config, &[]);
     hosts.wait_until_served(FAR, &format!("tcp {VIP} 80 9"));
     assert_eq!(
         (count_questions(&agent), hosts.list_routing_rules()),
@@ -136,8 +138,10 @@ fn assert_allow_list_applies(launcher: &[&str]) {
         NODE,
         &format!("nft list ruleset >{saved}; nft flush ruleset"),
     );
-    assert_eq!(hosts.try_connect(FAR, (VIP, 80)), None);
-    assert_eq!(hosts.try_connect(FAR, (NODE_ADDRESS, 80)), None);
+    // The table has gone with the rules, and only an agent can restore it.
+    let without_rules = (!launcher.is_empty()).then_some(ErrorKind::TimedOut);
+    assert_eq!(hosts.try_connect(FAR, (VIP, 80)), without_rules);
+    assert_eq!(hosts.try_connect(FAR, (NODE_ADDRESS, 80)), without_rules);
     hosts.run(NODE, &format!("nft -f {saved}"));
     assert_filtered();
 
@@ -336,11 +340,84 @@ fn a_peer_does_not_judge_a_dsr_client_again_and_takes_no_datagram_of_a_program_i
 #[test]
 fn a_firewall_that_cannot_be_asked_keeps_the_clients_and_gets_a_finding() {
     let hosts = Hosts::build();
-    hosts.set_firewall(NODE, "ip dscp set af11; tcp dport 22 accept");
+    hosts.set_firewall(NODE, "tcp dport 22 accept");
+    hosts.run(
+        NODE,
+        "iptables -t mangle -A PREROUTING -j DSCP --set-dscp-class af11",
+    );
     let config = format!("services: [{{frontend: '{VIP}:80', backends: [192.168.56.102:8080]}}]");
     let agent = hosts.start_agent(&config, &[]);
     wait_for_own_finding(&agent, "filter-bypassed", "warning", "inet host input");
     assert_eq!(hosts.try_connect(CLIENT, (VIP, 80)), None);
+}
+
+#[test]
+fn a_rule_for_some_telephones_exempts_only_those() {
+    let hosts = Hosts::build();
+    let (config, vips) = configure_both_families();
+    let far = IpFamilies::DualStack.map_address([192, 168, 56, 103].into());
+    let telephones = "ip saddr { 192.168.56.1, 10.0.0.0/8 } udp dport 80 ip dscp set ef";
+    hosts.set_firewall(
+        NODE,
+        &format!(
+            "ip saddr != {} th dport 80 accept; ip6 saddr != {} th dport 80 accept",
+            far[0], far[1]
+        ),
+    );
+    hosts.run(NODE, &format!("nft 'table inet qos {{ chain early {{ type filter hook prerouting priority mangle; {telephones}; }}; }}'"));
+    // No program reads the queue, so the question of a client that the rule matches would get no answer.
+    hosts.run(
+        NODE,
+        "iptables -I INPUT -i eth0 -s 192.168.56.0/26 -p tcp --dport 80 -j NFQUEUE",
+    );
+    let agent = hosts.start_agent(&config, &[]);
+    for vip in &vips {
+        for protocol in ["tcp", "udp"] {
+            hosts.wait_until_served(CLIENT, &format!("{protocol} {vip} 80 9"));
+        }
+        let vip: std::net::IpAddr = vip.parse().unwrap();
+        assert_eq!(hosts.try_connect(FAR, (vip, 80)), Some(ErrorKind::TimedOut));
+    }
+    assert!(probe::query_udp(hosts.lab.netns(FAR), 0, (VIP, 80).into()).is_err());
+    assert_eq!(find_finding(&agent, "filter-bypassed"), None);
+}
+
+#[test]
+fn the_check_of_a_file_prints_the_rule_for_a_backend_on_the_hosts_address() {
+    let hosts = Hosts::build();
+    hosts.set_firewall(NODE, "ip saddr 192.168.56.0/24 tcp dport { 80, 81 } accept");
+    let config = format!(
+        "services: [{{frontend: '{VIP}:80', backends: ['{NODE_ADDRESS}:8080']}}, {{frontend: '{VIP}:81', backends: ['localhost:8081']}}]"
+    );
+    let file = write_file(&hosts.lab, "checked.yaml", &config);
+    let check = || {
+        hosts.run(
+            NODE,
+            &format!(
+                "{} check {}",
+                naru_tests::naru_binary().display(),
+                file.display()
+            ),
+        )
+    };
+    let report = check();
+    assert_eq!(report.matches("firewall: ").count(), 1, "{report}");
+    assert_contains_all(
+        &report,
+        &[
+            "ip saddr 192.168.56.0/24",
+            "dport 8080",
+            "`localhost` needs no such rule",
+        ],
+    );
+    hosts.run(
+        NODE,
+        report
+            .split('`')
+            .find(|quote| quote.starts_with("nft "))
+            .unwrap(),
+    );
+    assert!(!check().contains("firewall: "));
 }
 
 #[test]

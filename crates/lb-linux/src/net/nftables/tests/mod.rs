@@ -7,8 +7,8 @@ use lb_common::Protocol;
 
 use self::recording::check_rules;
 use super::{
-    DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, Interface, PacketKind,
-    PossibleEffects, TracedPacket,
+    DroppingRule, EPHEMERAL_PORT, FilterStage, FilterTracer, ForwardEnd, Interface, PacketKind,
+    PossibleEffects, Sources, TracedPacket,
 };
 
 const CLIENT: &str = "203.0.113.7/32";
@@ -278,6 +278,10 @@ fn debians_default_has_no_effect() {
 #[test]
 fn firewalld_rejects_in_the_zone_of_the_packet() {
     check_rules("nft", "firewalld.nft", |tracer| {
+        assert_eq!(
+            describe_forward_questions(tracer, "eth0"),
+            "no ban, reported: false"
+        );
         let (by_zone, ipv6_client) = ("dropped by filter_IN_public 3", "2001:db8:1::7/128");
         assert_verdicts(
             tracer,
@@ -339,5 +343,98 @@ fn sets_and_verdict_maps_are_looked_up_in_the_kernel() {
              tcp dport 80 accept"
         );
         assert!(find_effects(tracer, 25).may_defer && !find_effects(tracer, 80).may_defer);
+    });
+}
+
+fn list_networks(sources: &Sources) -> String {
+    Vec::from_iter(sources.list_networks().map(|network| network.to_string())).join(" ")
+}
+
+/// Describes the forward questions about the clients on `interface`.
+fn describe_forward_questions(tracer: &mut FilterTracer, interface: &str) -> String {
+    let translated = TracedPacket {
+        ingress: name_interface(2, interface),
+        egress: name_interface(3, "flannel.1"),
+        ..build_syn_with_dnat()
+    };
+    let lan = "192.0.2.0/24".parse::<ipnet::IpNet>().unwrap().into();
+    let bans = tracer.find_bans(translated, &lan).unwrap();
+    let Some(priority) = bans.find_last_priority() else {
+        return format!("no ban, reported: {}", bans.find_first_drop().is_some());
+    };
+    let questions = tracer
+        .plan_forward_questions(&bans, ForwardEnd::AtPriority(priority))
+        .unwrap();
+    format!(
+        "asks [{}] with {:#x}, reported: {}",
+        list_networks(&questions.clients),
+        questions.mark,
+        questions.bypassed.is_some()
+    )
+}
+
+#[test]
+fn a_forward_question_is_asked_only_where_nothing_but_a_ban_can_drop_it() {
+    check_both_backends("node.rules", |tracer, _| {
+        for (interface, expected) in [
+            ("eth0", "no ban, reported: false"),
+            ("noproxy", "no ban, reported: false"),
+            ("pods", "no ban, reported: false"),
+            ("noproxy-vpn", "no ban, reported: true"),
+            (
+                "noproxy-ban",
+                "asks [198.51.100.0/24] with 0x0, reported: false",
+            ),
+            (
+                "range",
+                "asks [198.51.100.5/32 198.51.100.6/31 198.51.100.8/31] with 0x0, reported: false",
+            ),
+            ("list", "asks [0.0.0.0/0] with 0x4000, reported: false"),
+            ("noproxy-list", "asks [] with 0x0, reported: true"),
+            ("original", "asks [] with 0x0, reported: true"),
+            ("ufw", "asks [0.0.0.0/0] with 0x0, reported: false"),
+        ] {
+            assert_eq!(
+                describe_forward_questions(tracer, interface),
+                expected,
+                "{interface}"
+            );
+        }
+        let of_allow_list = describe_forward_questions(tracer, "allow");
+        assert!(
+            of_allow_list.contains(" 192.0.3.0/24 ") && !of_allow_list.contains("192.0.2.0"),
+            "{of_allow_list}"
+        );
+    });
+}
+
+#[test]
+fn only_the_clients_that_a_rule_can_match_have_its_effect() {
+    check_rules("nft", "telephones.nft", |tracer| {
+        for (port, expected) in [
+            (1, "10.1.0.0/25 10.1.1.0/24 10.9.0.7/32 224.0.0.0/3"),
+            (2, "10.2.0.1/32 10.2.0.3/32"),
+            (3, "10.3.0.2/31 10.3.0.4/31"),
+            (4, "10.4.0.1/32"),
+            (5, "128.0.0.0/1"),
+            (6, "10.6.0.0/20"),
+            (7, ""),
+        ] {
+            let clients =
+                tracer.sort_clients_by_effect(&build_syn(ANY_CLIENT, port), FilterStage::Input);
+            assert_eq!(
+                list_networks(&clients.unwrap().with_new_tos),
+                expected,
+                "{port}"
+            );
+        }
+        let clients = tracer.sort_clients_by_effect(
+            &build_syn_to("::/0", "[2001:db8::10]:7"),
+            FilterStage::Input,
+        );
+        assert_eq!(
+            list_networks(&clients.unwrap().with_new_tos),
+            "2001:db8::/32"
+        );
     });
 }
