@@ -70,9 +70,8 @@ impl Datapath {
             has_forward_questions: planned.forward_priority.is_some(),
         };
         match self.links.firewall_end_point {
-            Some((EndPoint::Table, _)) if table.is_installed().map_err(table_error)? => {
-                return Ok(());
-            }
+            // A transaction may interrupt the reading, and installing the table again does no harm.
+            Some((EndPoint::Table, _)) if table.is_installed().unwrap_or(false) => return Ok(()),
             Some((EndPoint::Table, _)) => return table.install().map_err(table_error),
             Some((_, attached)) if attached == planned => return Ok(()),
             _ => {}

@@ -69,21 +69,10 @@ impl HostWriter {
         if let Some(&end_point) = end_point {
             self.write_end_point(end_point, datapath);
         }
-        // A forward question without its end would reach the pod.
-        let has_end_point = self.find_failure(FirewallEndPoint).is_none();
-        if self.begin_part(
-            Questions,
-            end_point.is_some() || plan.questions != last.questions,
-        ) {
-            let none = BTreeMap::new();
-            let questions = if has_end_point {
-                &plan.questions
-            } else {
-                &none
-            };
+        if self.begin_part(Questions, plan.questions != last.questions) {
             let written = self
                 .questions
-                .write_maps(questions, &datapath.services.maps);
+                .write_maps(&plan.questions, &datapath.services.maps);
             self.record_result(Questions, written);
         }
 

@@ -25,11 +25,11 @@ pub(super) struct BansOnPath<'a> {
 }
 
 /// Finds the bans of each frontend with a remote pod. It leaves out the paths without a dropping rule, unless it
-/// `keeps_asking`.
+/// `includes_harmless` ones.
 pub(super) fn find_bans_by_frontend<'a>(
     frontends: &[ServedFrontend],
     network: &'a HostFacts,
-    keeps_asking: bool,
+    includes_harmless: bool,
     tracer: &mut FilterTracer,
 ) -> io::Result<BTreeMap<Frontend, Vec<BansOnPath<'a>>>> {
     let (mut egress_by_pod, mut harmless_paths, mut checked_paths) =
@@ -76,7 +76,7 @@ pub(super) fn find_bans_by_frontend<'a>(
                 translated.protocol,
                 pod.is_ipv4(),
             );
-            if !keeps_asking
+            if !includes_harmless
                 && checked_paths.insert(path)
                 && !may_drop_towards_any_pod(&translated, tracer)?
             {

@@ -119,9 +119,10 @@ impl ServedFrontend {
         needs_backends: bool,
     ) -> Vec<Self> {
         let mut backend_by_service = BTreeMap::new();
-        let frontends = maps.frontends.iter().map(|(key, value)| {
-            // The clients of a frontend that is left to kube-proxy pass FORWARD anyway.
-            let is_forwarded = maps.node_ports.get(key) != Some(&NodePortState::DRAINING);
+        // The clients of a frontend that is left to kube-proxy meet the firewall anyway.
+        let forwarded = (maps.frontends.iter())
+            .filter(|(key, _)| maps.node_ports.get(*key) != Some(&NodePortState::DRAINING));
+        let frontends = forwarded.map(|(key, value)| {
             let service = value.service_index();
             let find_backend = || {
                 *(backend_by_service.entry(service))
@@ -130,9 +131,7 @@ impl ServedFrontend {
             Self {
                 key: *key,
                 is_virtual: is_virtual(key, maps, host_addresses),
-                remote_backend: (needs_backends && is_forwarded)
-                    .then(find_backend)
-                    .flatten(),
+                remote_backend: needs_backends.then(find_backend).flatten(),
             }
         });
         frontends.collect()

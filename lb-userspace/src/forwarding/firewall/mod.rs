@@ -1,7 +1,7 @@
 //! Decides which frontends let the host's firewall judge their new flows, and plans what the host needs for those questions.
 //! [`lb_common::firewall`] describes the method.
 //!
-//! A question is always safe, so on a host with a dropping rule each frontend asks until a review has spared it.
+//! An ordinary question is nearly always safe, so on a host with a dropping rule each frontend asks until a review has spared it.
 
 mod bans;
 pub(crate) mod findings;
@@ -9,32 +9,29 @@ mod inputs;
 mod lingering;
 mod review;
 mod routing;
+mod schedule;
 
-use std::{collections::BTreeSet, future::pending, io, net::IpAddr, sync::Arc, time::Instant};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Instant};
 
 use ipnet::IpNet;
 use lb_common::{Frontend, firewall::Asker};
 use lb_compile::image::MapImage;
 use lb_datapath::{
     Datapath, FailureKind, HostPart, HostPlan, HostWriter, Planned, PlannedEndPoint,
-    has_legacy_tables,
 };
 use lb_findings::{Finding, FindingId};
-use lb_linux::net::{
-    NetworkSnapshot, QuestionRoutes,
-    nftables::{FilterStage, RuleChanges},
-};
+use lb_linux::net::{NetworkSnapshot, QuestionRoutes, nftables::FilterStage};
 use lb_model::FirewallScope;
-use tokio::time::sleep_until;
 
 use self::{
     inputs::{HostFacts, ServedFrontend, is_virtual},
     lingering::Lingering,
     review::{Reviewed, RuleReview},
     routing::QuestionRouting,
+    schedule::{Event, ReviewSchedule},
 };
 use crate::{
-    host::{links::HostInterfaces, rule_job::CheckJob},
+    host::links::HostInterfaces,
     options::Options,
     runtime::outdated::{Outdated, RECONCILE_GRACE_PERIOD},
     state::apply::AppliedState,
@@ -45,11 +42,7 @@ pub(crate) struct FirewallQuestions {
     /// The last stage that judges a client: INPUT as for a proxy, or the part of PREROUTING that comes before
     /// kube-proxy's DNAT.
     last_stage: FilterStage,
-    /// `None` if the kernel sends no notifications, so that each tick looks for a change.
-    rule_changes: Option<RuleChanges>,
-    job: CheckJob<RuleReview>,
-    /// What may have changed since the start of the last review.
-    changed: Changed,
+    schedule: ReviewSchedule,
     lingering: Lingering,
     /// Whether the start has found no frontend yet that would show which of the rules behind DNAT are bans.
     awaits_first_frontends: bool,
@@ -71,22 +64,8 @@ pub(crate) struct FirewallQuestions {
     routes_obstacle: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Changed {
-    Nothing,
-    Inputs,
-    Rules,
-}
-
 /// The result of [`FirewallQuestions::wait_for_event`].
 pub(crate) struct FirewallEvent(Event);
-
-enum Event {
-    Notified(io::Result<()>),
-    ReviewIsDue,
-    /// A review has ended. It has no result if it has failed, or if nothing had changed.
-    Reviewed(Option<Reviewed>),
-}
 
 /// The programs that serve clients until this agent has attached its own. Only programs that ask keep the kernel from
 /// answering ARP for the addresses that have routes.
@@ -113,12 +92,9 @@ impl FirewallQuestions {
         } else {
             Predecessor::NotAsking
         };
-        let rule_changes = RuleChanges::subscribe();
-        let rule_changes =
-            rule_changes.inspect_err(|error| tracing::debug!("polling nftables: {error}"));
         Self {
             asker: Asker::new(options.datapath.serves_api_server),
-            rule_changes: rule_changes.ok(),
+            schedule: ReviewSchedule::subscribe(),
             ..Self::with_predecessor(predecessor, last_stage)
         }
     }
@@ -127,9 +103,7 @@ impl FirewallQuestions {
         Self {
             asker: Asker::Services,
             last_stage,
-            rule_changes: None,
-            job: CheckJob::default(),
-            changed: Changed::Nothing,
+            schedule: ReviewSchedule::default(),
             lingering: Lingering::default(),
             awaits_first_frontends: false,
             ends_in_table: None,
@@ -159,14 +133,14 @@ impl FirewallQuestions {
             self.update_spared();
         }
         self.routing.follow_network(snapshot);
-        self.changed = self.changed.max(Changed::Inputs);
+        self.schedule.request_review();
     }
 
     /// Reviews the rules on this thread. A start does so before each plan, so that its first packet is judged.
     pub(super) fn review_now(&mut self, maps: &MapImage) {
         let review = self.collect_inputs(maps, true);
         self.awaits_first_frontends = maps.frontends.is_empty();
-        match self.job.run_now(review) {
+        match self.schedule.review_now(review) {
             Ok(Some(reviewed)) => self.record_review(reviewed),
             Ok(None) => {}
             Err(error) => {
@@ -179,21 +153,7 @@ impl FirewallQuestions {
 
     /// Waits for a change of the rules, for the time of a review, or for its end. Cancel safe.
     pub(crate) async fn wait_for_event(&mut self) -> FirewallEvent {
-        let due_at = self
-            .job
-            .find_due_time()
-            .filter(|_| self.changed != Changed::Nothing);
-        let notification = async {
-            match &mut self.rule_changes {
-                Some(changes) => changes.wait().await,
-                None => pending().await,
-            }
-        };
-        FirewallEvent(tokio::select! {
-            received = notification => Event::Notified(received),
-            reviewed = self.job.wait_for_output() => Event::Reviewed(reviewed),
-            Some(()) = async { sleep_until(due_at?.into()).await; Some(()) } => Event::ReviewIsDue,
-        })
+        FirewallEvent(self.schedule.wait_for_event().await)
     }
 
     /// Handles an event. Returns the outdated stages, and a part of the plan that may be damaged.
@@ -203,34 +163,19 @@ impl FirewallQuestions {
         maps: &MapImage,
     ) -> (Outdated, Option<HostPart>) {
         match event {
-            Event::Notified(received) => {
-                if let Err(error) = received {
-                    tracing::warn!(
-                        "polling nftables, because its notifications have failed: {error}"
-                    );
-                    self.rule_changes = None;
-                }
-                self.changed = Changed::Rules;
-                // `nft flush ruleset` removes an end point that is a table, and no client is admitted without it.
-                if self.ends_in_table == Some(true) && self.is_active() {
-                    return (Outdated::HOST, Some(HostPart::FirewallEndPoint));
-                }
+            // `nft flush ruleset` removes an end point that is a table, and no client is admitted without it.
+            Event::RulesChanged if self.ends_in_table == Some(true) && self.is_active() => {
+                return (Outdated::HOST, Some(HostPart::FirewallEndPoint));
             }
             Event::ReviewIsDue => {
-                // Without a dropping rule, the frontends would only cost time. The first one is followed by another review.
-                let review = self
-                    .collect_inputs(maps, self.is_active() || self.reviewed.may_drop_behind_dnat);
-                if self.changed == Changed::Rules || self.job.find_checked_inputs() != Some(&review)
-                {
-                    self.job.start(review);
-                }
-                (self.changed, self.awaits_first_frontends) = (Changed::Nothing, false);
+                self.schedule.start_review(self.collect_inputs(maps, false));
+                self.awaits_first_frontends = false;
             }
-            Event::Reviewed(Some(reviewed)) if reviewed != self.reviewed => {
-                self.record_review(reviewed);
+            Event::Reviewed(Some(reviewed)) if *reviewed != self.reviewed => {
+                self.record_review(*reviewed);
                 return (Outdated::HOST, None);
             }
-            Event::Reviewed(_) => {}
+            Event::RulesChanged | Event::Reviewed(_) => {}
         }
         (Outdated::NOTHING, None)
     }
@@ -239,18 +184,11 @@ impl FirewallQuestions {
     pub(super) fn on_tick(&mut self, applied: &HostPlan) -> Vec<HostPart> {
         if self.lingering.expire(Instant::now()) {
             self.update_spared();
-            self.changed = self.changed.max(Changed::Inputs);
+            self.schedule.request_review();
         }
-        let has_failed =
-            self.job.find_due_time().is_some() && self.job.find_checked_inputs().is_none();
-        if has_failed || self.rule_changes.is_none() || has_legacy_tables() {
-            self.changed = Changed::Rules;
-        }
-        let mut parts = Vec::from_iter(
-            self.rule_changes
-                .is_none()
-                .then_some(HostPart::FirewallEndPoint),
-        );
+        self.schedule.on_tick();
+        let mut parts =
+            Vec::from_iter((!self.schedule.is_notified()).then_some(HostPart::FirewallEndPoint));
         let no_routes = QuestionRoutes::default();
         let routes = applied.question_routes.as_known().unwrap_or(&no_routes);
         // A lookup cannot show a hidden route, but a host with those has a table `local` of its own, which is cheap to list.
@@ -302,7 +240,7 @@ impl FirewallQuestions {
     pub(super) fn record_outcome(&mut self, writer: &HostWriter, datapath: &Datapath) {
         let ends_in_table = datapath.do_questions_end_in_table().or(self.ends_in_table);
         if std::mem::replace(&mut self.ends_in_table, ends_in_table) != ends_in_table {
-            self.changed = self.changed.max(Changed::Inputs);
+            self.schedule.request_review();
         }
         let of_end_point = writer.find_failure(HostPart::FirewallEndPoint);
         let of_routes = (writer.find_failure(HostPart::QuestionRoutes))
@@ -365,17 +303,11 @@ impl FirewallQuestions {
 
     /// Returns a finding for each chain that drops clients about which it is not asked, and for a lost end point.
     pub(super) fn list_findings(&self, maps: &MapImage, options: &Options) -> Vec<Finding> {
-        let reviewed_inputs = self.job.find_checked_inputs();
-        let is_settled = self.end_point_error.is_some()
-            || reviewed_inputs
-                .map_or(self.ends_in_table, |inputs| inputs.ends_in_table)
-                .is_some();
+        // The first review that finds a ban precedes the end point, and so plans no question.
+        let is_settled = !self.reviewed.awaits_end_point || self.end_point_error.is_some();
         let mut chains = BTreeSet::new();
-        let bypasses = self.reviewed.bypasses.iter().filter(|(frontend, bypass)| {
-            // The first review that finds a ban precedes the end point, and so plans no question.
-            (is_settled || !self.reviewed.asking.contains(frontend))
-                && chains.insert(&bypass.rule.chain)
-        });
+        let bypasses = (self.reviewed.bypasses.iter())
+            .filter(|(_, bypass)| is_settled && chains.insert(&bypass.rule.chain));
         let findings = bypasses.filter_map(|(frontend, bypass)| {
             findings::report_bypass(frontend, bypass, maps, options)
         });
@@ -404,7 +336,7 @@ impl FirewallQuestions {
         self.needs_hidden_routes |= reviewed.effects.needs_local_address;
         self.reviewed = reviewed;
         self.update_spared();
-        self.changed = self.changed.max(Changed::Inputs);
+        self.schedule.request_review();
     }
 
     fn update_spared(&mut self) {
@@ -413,11 +345,21 @@ impl FirewallQuestions {
         self.spared = Arc::new(spared);
     }
 
-    fn collect_inputs(&self, maps: &MapImage, needs_frontends: bool) -> RuleReview {
+    /// Leaves out what only a dropping rule needs, unless the agent `is_starting`. The review that finds the first such
+    /// rule is followed by another.
+    fn collect_inputs(&self, maps: &MapImage, is_starting: bool) -> RuleReview {
+        let Reviewed {
+            may_drop_behind_dnat,
+            forward_priority,
+            has_bans,
+            ..
+        } = self.reviewed;
+        let needs_frontends = is_starting || may_drop_behind_dnat || self.is_active();
         let needs_backends = self.asker == Asker::ApiServer
             || self.last_stage == FilterStage::BeforeDnat
-                && (self.job.find_checked_inputs().is_none()
-                    || self.reviewed.may_drop_behind_dnat
+                && (is_starting
+                    || may_drop_behind_dnat
+                    || forward_priority.is_some()
                     || !self.lingering.is_empty());
         RuleReview {
             asker: self.asker,
@@ -428,7 +370,9 @@ impl FirewallQuestions {
                 false => Vec::new(),
             },
             ends_in_table: self.ends_in_table,
-            lingering_forward_priority: self.lingering.forward_priority(),
+            last_forward_priority: forward_priority
+                .filter(|_| has_bans)
+                .or(self.lingering.forward_priority()),
         }
     }
 }

@@ -55,8 +55,8 @@ pub(super) struct RuleReview {
     pub(super) frontends: Vec<ServedFrontend>,
     /// Whether questions end in a table. `None` until the host has had an end point.
     pub(super) ends_in_table: Option<bool>,
-    /// The priority at which forward questions end although no ban may be left.
-    pub(super) lingering_forward_priority: Option<i32>,
+    /// The priority at which forward questions go on ending if no ban is left.
+    pub(super) last_forward_priority: Option<i32>,
 }
 
 /// The result of a review.
@@ -75,6 +75,8 @@ pub(super) struct Reviewed {
     pub(super) forward_priority: Option<i32>,
     /// Whether those questions apply a ban, and do not only linger.
     pub(super) has_bans: bool,
+    /// Whether those questions can be planned only once the kind of the end point is known.
+    pub(super) awaits_end_point: bool,
     /// For each frontend, a rule that drops clients about which it is not asked.
     pub(super) bypasses: BTreeMap<Frontend, Bypass>,
     /// The frontends that serve their ordinary clients without a question.
@@ -138,13 +140,19 @@ impl RuleCheck for RuleReview {
                 && tracer.may_drop_behind_dnat(None)?,
             ..Reviewed::default()
         };
-        let keeps_asking = self.lingering_forward_priority.is_some();
-        let bans_by_frontend = match reviewed.may_drop_behind_dnat || keeps_asking {
-            true => find_bans_by_frontend(&self.frontends, &self.network, keeps_asking, tracer)?,
+        let find_paths = |tracer: &mut _, includes_harmless| {
+            find_bans_by_frontend(&self.frontends, &self.network, includes_harmless, tracer)
+        };
+        let mut bans_by_frontend = match reviewed.may_drop_behind_dnat {
+            true => find_paths(tracer, false)?,
             false => BTreeMap::new(),
         };
         let of_bans = select_forward_priority(bans_by_frontend.values().flatten());
-        let forward_priority = of_bans.or(self.lingering_forward_priority);
+        let forward_priority = of_bans.or(self.last_forward_priority);
+        let is_lingering = forward_priority != of_bans;
+        if is_lingering {
+            bans_by_frontend = find_paths(tracer, true)?;
+        }
         let (mut questions, mut lists, mut asks_forward) =
             (BTreeMap::new(), ListCache::new(), false);
         for frontend in &self.frontends {
@@ -154,9 +162,11 @@ impl RuleCheck for RuleReview {
             let paths = bans_by_frontend
                 .get(&frontend.key)
                 .map_or(&[][..], Vec::as_slice);
-            let priority = forward_priority.filter(|_| obstacle.is_none());
             let mut has_forward = false;
             for path in paths {
+                let is_wanted = obstacle.is_none()
+                    && (is_lingering || path.bans.find_last_priority().is_some());
+                let priority = forward_priority.filter(|_| is_wanted);
                 has_forward |= self.review_forward_question(
                     (frontend, path),
                     priority,
@@ -314,9 +324,7 @@ impl RuleReview {
         reviewed: &mut Reviewed,
         tracer: &mut FilterTracer,
     ) -> io::Result<bool> {
-        let is_wanted =
-            path.bans.find_last_priority().is_some() || self.lingering_forward_priority.is_some();
-        let end = match (priority.filter(|_| is_wanted), self.ends_in_table) {
+        let end = match (priority, self.ends_in_table) {
             (Some(priority), Some(false)) => Some(ForwardEnd::AtPriority(priority)),
             (Some(_), Some(true)) => self
                 .network
@@ -330,6 +338,7 @@ impl RuleReview {
                     path.bans.find_first_drop(),
                     None,
                 );
+                reviewed.awaits_end_point = true;
                 return Ok(true);
             }
             (None, _) => None,

@@ -45,7 +45,7 @@ fn describe_start(last_stage: FilterStage, predecessor: Predecessor, may_stop: b
         writeln!(
             text,
             "  own programs: {has_own_programs}; end point {:?}, routes {routes:?}; then these ask: {:?}",
-            plan.firewall_end_point.as_known().map(|planned| planned.map(|planned| planned.last_stage)),
+            end_point.map(|planned| planned.last_stage),
             Vec::from_iter(asking.map(|(frontend, _)| frontend.addr.to_ip()))
         )
         .unwrap();

@@ -111,7 +111,7 @@ impl QuestionTable {
                 table: name_table(self.asker),
                 name: name.to_owned(),
             };
-            if list_rules(&chain)?.len() != rules.len() {
+            if list_rules(&chain)?.len() < rules.len() {
                 return Ok(false);
             }
         }
