@@ -33,6 +33,16 @@ use {lb_api as _, smoltcp as _};
 #[cfg(feature = "lab")]
 pub use self::{bird::Bird, dnsmasq::Dnsmasq, packaged_host::PackagedHost};
 
+/// The launcher that runs an agent as on a kernel without BTF, which has no netfilter links.
+pub const HIDE_BTF: [&str; 6] = [
+    "unshare",
+    "--mount",
+    "sh",
+    "-ec",
+    "mount -t tmpfs none /sys/kernel/btf; exec \"$@\"",
+    "sh",
+];
+
 /// Returns the path of the `naru` binary: `NARU_BIN` if it is set, otherwise the binary in the same
 /// build directory as the test executable.
 pub fn naru_binary() -> PathBuf {

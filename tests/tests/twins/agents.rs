@@ -3,7 +3,7 @@
 use std::{path::PathBuf, thread};
 
 use naru_lab::{Agent, AgentOptions, Cgroup, Lab};
-use naru_tests::{naru_binary, operator::agents::write_private_file};
+use naru_tests::{HIDE_BTF, naru_binary, operator::agents::write_private_file};
 use serde_json::{Value, json};
 
 use crate::{
@@ -14,13 +14,6 @@ use crate::{
 
 const ENVIRONMENT_FILE: &str = include_str!("../../../crates/naru/debian/naru.env");
 const UNIT: &str = include_str!("../../../crates/naru/debian/naru.service");
-/// Runs an agent as on a kernel without BTF, which has no netfilter links. The lab has given it a mount namespace.
-const HIDE_BTF: [&str; 4] = [
-    "sh",
-    "-ec",
-    "mount -t tmpfs none /sys/kernel/btf; exec \"$@\"",
-    "sh",
-];
 
 pub(crate) struct Agents {
     agents: Vec<Agent>,

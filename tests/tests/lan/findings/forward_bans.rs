@@ -4,9 +4,9 @@
 use std::{net::SocketAddr, time::Duration};
 
 use naru_lab::Topology;
+use naru_tests::HIDE_BTF;
 
 use crate::support::{
-    HIDE_BTF,
     finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
     probe,
     scene::{NODE, NODE_ADDRESS, Scene, VIP, agent_options, build_lab, string_field, wait_until},

@@ -19,9 +19,9 @@ use std::{
 use lb_datapath::has_third_party_connect_programs;
 use lb_linux::net::reset_host_tcp_connections;
 use naru_lab::{Agent, AgentOptions, Cgroup, IpFamilies, Lab, Topology};
+use naru_tests::HIDE_BTF;
 
 use crate::support::{
-    HIDE_BTF,
     finding_queries::{find_finding, wait_for_finding, wait_until_cleared},
     probe,
     scene::{self, NODE, VIP, json_rows, naru_binary, wait_until},

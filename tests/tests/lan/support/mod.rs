@@ -9,13 +9,3 @@ pub mod internal_scene;
 pub mod probe;
 pub mod scene;
 pub mod start_steps;
-
-/// Runs an agent as on a kernel without BTF, which has no netfilter links.
-pub const HIDE_BTF: [&str; 6] = [
-    "unshare",
-    "--mount",
-    "sh",
-    "-ec",
-    "mount -t tmpfs none /sys/kernel/btf; exec \"$@\"",
-    "sh",
-];

@@ -9,10 +9,10 @@ mod routing;
 use std::{io::ErrorKind, time::Duration};
 
 use naru_lab::{Agent, IpFamilies, Topology};
+use naru_tests::HIDE_BTF;
 
 use super::{CLIENT, FAR, Hosts, NODES, SERVER, configure_both_families, start_server};
 use crate::support::{
-    HIDE_BTF,
     capture::{Capture, send_frame},
     finding_queries::{
         extract_quoted_remedy, find_finding, wait_for_own_finding, wait_until_cleared,

@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 
 use naru_lab::{IpFamilies, Topology};
+use naru_tests::HIDE_BTF;
 
 use super::super::{CLIENT, FAR, Hosts, NODE, configure_both_families, start_server};
 use crate::support::{
-    HIDE_BTF,
     finding_queries::{extract_quoted_remedy, wait_for_own_finding, wait_until_cleared},
     group::write_file,
     scene::{NODE_ADDRESS, VIP, assert_contains_all},
@@ -54,6 +54,12 @@ fn assert_container_is_judged(launcher: &[&str]) {
     let config = config.replacen(
         '[',
         "[{frontends: [':81', '192.168.56.11:81'], backends: ['localhost:8080']}, ",
+        1,
+    );
+    // The container is a backend too.
+    let config = config.replacen(
+        '[',
+        "[{frontend: '192.168.56.12:80', backends: ['172.17.0.2:8080']}, ",
         1,
     );
     let cgroup = hosts.lab.create_cgroup(NODE).unwrap();

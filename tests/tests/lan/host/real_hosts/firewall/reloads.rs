@@ -9,11 +9,12 @@ use std::{
 };
 
 use naru_lab::IpFamilies;
+use naru_tests::HIDE_BTF;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::super::{CLIENT, FAR, Hosts, NODE, SERVER};
 use crate::support::{
-    HIDE_BTF, probe,
+    probe,
     scene::{VIP, wait_until},
 };
 

@@ -3,6 +3,7 @@
 use std::{io::ErrorKind, net::Ipv4Addr};
 
 use naru_lab::Topology;
+use naru_tests::HIDE_BTF;
 
 use super::{
     super::{CLIENT, FAR, Hosts, NODE, configure_both_families},
