@@ -1,12 +1,12 @@
 //! Reviews the rules that a cluster's clients would meet behind DNAT, on their way to a pod on another node.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, btree_map::Entry},
     io,
     net::{IpAddr, SocketAddr},
 };
 
-use lb_common::{Frontend, Protocol};
+use lb_common::Frontend;
 use lb_datapath::PlannedEndPoint;
 use lb_linux::net::{
     RouteKind, look_up_packet_route,
@@ -19,25 +19,30 @@ use super::inputs::{HostFacts, Ingress, ServedFrontend};
 /// The bans for the clients of one frontend on one interface.
 pub(super) struct BansOnPath<'a> {
     pub(super) ingress: &'a Ingress,
+    pub(super) index_in_programs: u32,
     /// The index of the interface towards the pod.
     pub(super) egress: u32,
     pub(super) bans: Bans,
 }
 
-/// Finds the bans of each frontend with a remote pod. It leaves out the paths without a dropping rule, unless it
-/// `includes_harmless` ones.
+/// Finds the bans of each frontend with a remote pod, ordered by the interface with the programs. It leaves out an
+/// interface without a dropping rule on any of its VLANs, unless it `includes_harmless` ones.
 pub(super) fn find_bans_by_frontend<'a>(
     frontends: &[ServedFrontend],
     network: &'a HostFacts,
     includes_harmless: bool,
     tracer: &mut FilterTracer,
 ) -> io::Result<BTreeMap<Frontend, Vec<BansOnPath<'a>>>> {
-    let (mut egress_by_pod, mut harmless_paths, mut checked_paths) =
-        (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut egress_by_pod, mut may_drop_by_path) = (BTreeMap::new(), BTreeMap::new());
+    let mut ingresses_by_index = BTreeMap::<_, Vec<_>>::new();
+    for ingress in &network.ingresses {
+        if let Some(index) =
+            (ingress.index_in_programs).filter(|index| network.with_programs.contains(index))
+        {
+            ingresses_by_index.entry(index).or_default().push(ingress);
+        }
+    }
     let mut found = BTreeMap::<_, Vec<_>>::new();
-    let is_served = |ingress: &&Ingress| {
-        (ingress.index_in_programs).is_some_and(|index| network.with_programs.contains(&index))
-    };
     for frontend in frontends {
         let Some(pod) = frontend.remote_backend else {
             continue;
@@ -49,45 +54,50 @@ pub(super) fn find_bans_by_frontend<'a>(
         let Some(egress) = egress else {
             continue;
         };
-        // The pod network's own tunnel brings only pods and nodes.
-        let has_clients =
-            |ingress: &&Ingress| ingress.faces_clients || ingress.interface.index != egress.index;
-        for ingress in network
-            .ingresses
-            .iter()
-            .filter(is_served)
-            .filter(has_clients)
-        {
+        let translate = |ingress: &Ingress| {
             let first = frontend.build_first_packet(ingress);
             let port = if pod.port() == 0 {
                 first.destination.port()
             } else {
                 pod.port()
             };
-            let translated = TracedPacket {
+            TracedPacket {
                 egress: Some(egress.clone()),
                 dnat_to: Some((pod.ip(), port).into()),
                 ..first
-            };
-            // Docker and the pod networks drop only what is for their own interfaces, which one walk shows for all Services.
-            let path: (u32, u32, Protocol, bool) = (
-                ingress.interface.index,
-                egress.index,
-                translated.protocol,
-                pod.is_ipv4(),
-            );
-            if !includes_harmless
-                && checked_paths.insert(path)
-                && !may_drop_towards_any_pod(&translated, tracer)?
-            {
-                harmless_paths.insert(path);
             }
-            if !harmless_paths.contains(&path) {
-                let bans = tracer.find_bans(translated, &ingress.list_neighbours(pod.ip()))?;
+        };
+        for (&index_in_programs, ingresses) in &ingresses_by_index {
+            // The pod network's own tunnel brings only pods and nodes.
+            if index_in_programs == egress.index
+                && !ingresses.iter().any(|ingress| ingress.faces_clients)
+            {
+                continue;
+            }
+            // Docker and the pod networks drop only what is for their own interfaces, which one walk shows for all Services.
+            let may_drop = match may_drop_by_path.entry((
+                index_in_programs,
+                egress.index,
+                frontend.key.protocol,
+                pod.is_ipv4(),
+            )) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(unknown) => *unknown.insert(ingresses.iter().try_fold(
+                    includes_harmless,
+                    |may_drop, ingress| {
+                        io::Result::Ok(
+                            may_drop || may_drop_towards_any_pod(&translate(ingress), tracer)?,
+                        )
+                    },
+                )?),
+            };
+            for &ingress in ingresses.iter().filter(|_| may_drop) {
                 found.entry(frontend.key).or_default().push(BansOnPath {
                     ingress,
+                    index_in_programs,
                     egress: egress.index,
-                    bans,
+                    bans: tracer
+                        .find_bans(translate(ingress), &ingress.list_neighbours(pod.ip()))?,
                 });
             }
         }

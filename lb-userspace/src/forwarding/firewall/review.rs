@@ -156,24 +156,34 @@ impl RuleCheck for RuleReview {
         let (mut questions, mut lists, mut asks_forward) =
             (BTreeMap::new(), ListCache::new(), false);
         for frontend in &self.frontends {
-            let mut special = BTreeMap::new();
+            let mut special = BTreeMap::<_, SpecialClients>::new();
             let (may_stop, obstacle) =
                 self.review_ordinary_question(frontend, &mut special, &mut reviewed, tracer)?;
             let paths = bans_by_frontend
                 .get(&frontend.key)
                 .map_or(&[][..], Vec::as_slice);
             let mut has_forward = false;
-            for path in paths {
-                let is_wanted = obstacle.is_none()
-                    && (is_lingering || path.bans.find_last_priority().is_some());
-                let priority = forward_priority.filter(|_| is_wanted);
-                has_forward |= self.review_forward_question(
-                    (frontend, path),
+            for paths in
+                paths.chunk_by(|one, other| one.index_in_programs == other.index_in_programs)
+            {
+                let has_ban = paths
+                    .iter()
+                    .any(|path| path.bans.find_last_priority().is_some());
+                let priority =
+                    forward_priority.filter(|_| obstacle.is_none() && (is_lingering || has_ban));
+                let forward = self.review_forward_question(
+                    (frontend, paths),
                     priority,
-                    &mut special,
                     &mut reviewed,
                     tracer,
                 )?;
+                // The kind of the end point is known only once a frontend asks.
+                has_forward |=
+                    forward.is_some() || priority.is_some() && self.ends_in_table.is_none();
+                special
+                    .entry(paths[0].index_in_programs)
+                    .or_default()
+                    .forward = forward;
             }
             if obstacle.is_some() || !(may_stop || has_forward) {
                 reviewed.spared.insert(frontend.key, obstacle);
@@ -309,65 +319,62 @@ impl RuleReview {
             .filter(|port| *port != 0);
         packet.destination = (own.addr(), port.unwrap_or(packet.destination.port())).into();
         let at_node = tracer.sort_clients_by_effect(&packet, self.last_stage)?;
-        Ok(Some(
-            &(&at_node.passing - &at_vip.passing) - &at_vip.singled_out,
-        ))
+        // A rule that may accept anybody, as by a mark, tells nothing in the first comparison, and a policy nothing in the second.
+        let mut clients = &at_node.passing - &at_vip.passing;
+        clients |= &(&at_node.passing & &(&at_vip.shut_out - &at_node.shut_out));
+        Ok(Some(&clients - &at_vip.singled_out))
     }
 
-    /// Adds the clients that get a forward question with an end at `priority` to `special`. Returns whether there are any,
-    /// or may be once the kind of the end point is known.
+    /// Returns the clients of `frontend` that get a forward question with an end at `priority`, and its mark. The `paths`
+    /// are those of one interface and its VLANs. They share a plan, whose questions must be safe on each.
     fn review_forward_question(
         &self,
-        (frontend, path): (&ServedFrontend, &BansOnPath<'_>),
+        (frontend, paths): (&ServedFrontend, &[BansOnPath<'_>]),
         priority: Option<i32>,
-        special: &mut BTreeMap<u32, SpecialClients>,
         reviewed: &mut Reviewed,
         tracer: &mut FilterTracer,
-    ) -> io::Result<bool> {
-        let end = match (priority, self.ends_in_table) {
-            (Some(priority), Some(false)) => Some(ForwardEnd::AtPriority(priority)),
-            (Some(_), Some(true)) => self
-                .network
-                .with_programs
-                .contains(&path.egress)
-                .then_some(ForwardEnd::AtEgress),
-            (Some(_), None) => {
-                reviewed.record_bypass(
-                    frontend.key,
-                    path.ingress,
-                    path.bans.find_first_drop(),
-                    None,
-                );
-                reviewed.awaits_end_point = true;
-                return Ok(true);
-            }
-            (None, _) => None,
-        };
-        let questions = end
-            .map(|end| tracer.plan_forward_questions(&path.bans, end))
-            .transpose()?;
-        let questions =
-            questions.filter(|questions| can_be_listed(&questions.clients, frontend.ip()));
-        let bypassed = (questions.as_ref()).map_or(path.bans.find_first_drop(), |questions| {
-            questions.bypassed.as_ref()
-        });
-        reviewed.record_bypass(frontend.key, path.ingress, bypassed, None);
-        let (mut clients, mark) = questions
-            .map(|questions| (questions.clients, questions.mark))
-            .unwrap_or_default();
-        let Some(index) = path.ingress.index_in_programs else {
-            return Ok(false);
-        };
-        // The VLANs of one interface share a plan, whose questions must be safe on each.
-        let forward = &mut special.entry(index).or_default().forward;
-        if let Some((on_other_vlan, other_mark)) = forward.take() {
-            clients = if other_mark == mark {
-                &clients & &on_other_vlan
-            } else {
-                Sources::default()
+    ) -> io::Result<Option<(Sources, u16)>> {
+        reviewed.awaits_end_point |= priority.is_some() && self.ends_in_table.is_none();
+        let mut planned = Vec::new();
+        for path in paths {
+            let end = match priority.zip(self.ends_in_table) {
+                Some((priority, false)) => Some(ForwardEnd::AtPriority(priority)),
+                Some((_, true)) if self.network.with_programs.contains(&path.egress) => {
+                    Some(ForwardEnd::AtEgress)
+                }
+                _ => None,
             };
+            planned.push(
+                end.map(|end| tracer.plan_forward_questions(&path.bans, end))
+                    .transpose()?,
+            );
         }
-        Ok(!forward.insert((clients, mark)).0.is_empty())
+        let each = planned.iter().map(|questions| {
+            questions
+                .as_ref()
+                .map(|questions| (questions.clients.clone(), questions.mark))
+        });
+        let common = each.reduce(|common, next| {
+            let ((common, mark), (next, next_mark)) = common.zip(next)?;
+            (mark == next_mark).then(|| (&common & &next, mark))
+        });
+        let common = common
+            .flatten()
+            .filter(|(clients, _)| !clients.is_empty() && can_be_listed(clients, frontend.ip()));
+        let nobody = Sources::default();
+        let asked = common.as_ref().map_or(&nobody, |(clients, _)| clients);
+        for (path, questions) in paths.iter().zip(&planned) {
+            let bypassed = questions
+                .as_ref()
+                .and_then(|questions| questions.bypassed.as_ref());
+            reviewed.record_bypass(
+                frontend.key,
+                path.ingress,
+                bypassed.or(path.bans.find_drop_outside(asked)),
+                None,
+            );
+        }
+        Ok(common)
     }
 }
 

@@ -453,7 +453,10 @@ fn the_firewall_judges_the_clients_of_both_agents_and_keeps_the_nodes_served() {
     assert_eq!(find_finding(&api_node.agent, "filter-bypassed"), None);
 
     // A rule that names the node's own address has admitted the workers all along.
-    set_firewall("ip saddr 192.168.56.1 ip daddr 192.168.56.101 tcp dport 6443 accept");
+    // Calico accepts by a mark too.
+    set_firewall(
+        "meta mark set meta mark & 0xffff; meta mark 0x10000 accept; ip saddr 192.168.56.1 ip daddr 192.168.56.101 tcp dport 6443 accept",
+    );
     wait_for_finding(&api_node.agent, "filter-bypassed", "warning");
     frontends.into_iter().for_each(wait_for_allow_list);
 

@@ -3,23 +3,23 @@
 //! That question has a pod's address, but neither conntrack's status `dnat` nor kube-proxy's mark, by which many chains
 //! admit a Service's packets. So it may meet a policy or a last rule that stops everybody. Such clients get no question.
 
-use std::{collections::BTreeMap, io};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
 use lb_common::{Addr, Family};
 
 use super::{
     conditions::Selection,
     matching::Share,
-    names::DroppingRule,
-    packet::{FilterStage, TracedPacket},
+    names::{ChainName, DroppingRule},
+    packet::{FilterStage, MASQUERADE_MARK, TracedPacket},
     ruleset::Expression,
     sources::Sources,
     trace::FilterTracer,
     walk::{Itinerary, Meeting},
 };
-
-/// The default mark with which kube-proxy has a packet masqueraded, and accepts it in FORWARD.
-const MASQUERADE_MARK: u16 = 0x4000;
 
 /// The rules that concern the clients of one frontend on one interface.
 pub struct Bans {
@@ -27,6 +27,7 @@ pub struct Bans {
     translated: TracedPacket,
     /// The drops that a question may meet, because the clients are meant to stay out.
     intended: Vec<PossibleDrop>,
+    exits: Vec<PossibleExit>,
     /// A rule behind DNAT that is no ban, and yet would drop kube-proxy's packets.
     other_drop: Option<DroppingRule>,
 }
@@ -51,18 +52,53 @@ pub struct ForwardQuestions {
     pub bypassed: Option<DroppingRule>,
 }
 
+/// The rules that a packet may meet, each kind in its order.
+#[derive(Default)]
+struct Meetings {
+    drops: Vec<PossibleDrop>,
+    exits: Vec<PossibleExit>,
+}
+
+/// A rule that may or may not take a packet past the later drops of its base chain.
+struct PossibleExit {
+    rule: DroppingRule,
+    base_chain: ChainName,
+    sources: Sources,
+    /// Whether it treats a question like the translated packet, if both meet it.
+    is_impartial: bool,
+}
+
 struct PossibleDrop {
     rule: DroppingRule,
+    base_chain: ChainName,
     priority: i32,
+    /// The number of [`Meetings::exits`] before it.
+    earlier_exit_count: usize,
+    share: Share,
     selection: Selection,
     sources: Sources,
-    reads_connection: bool,
+    depends_on_dnat: bool,
     /// Whether the verdict is certainly a drop, and no queue or map.
     is_plain: bool,
 }
 
-impl PossibleDrop {
+impl PossibleExit {
     fn from_meeting(meeting: &Meeting<'_>) -> Option<Self> {
+        let reach = meeting.reach;
+        let is_uncertain = reach.share != Share::All || reach.selection >= Selection::Listed;
+        (meeting.skips_later_rules && is_uncertain).then(|| Self {
+            rule: meeting.name_rule(),
+            base_chain: meeting.base_chain.name.clone(),
+            sources: meeting.sources.clone(),
+            // Before DNAT, the two have different destinations.
+            is_impartial: !reach.depends_on_dnat
+                && (meeting.stage > FilterStage::BeforeDnat || reach.share == Share::All),
+        })
+    }
+}
+
+impl PossibleDrop {
+    fn from_meeting(meeting: &Meeting<'_>, earlier_exit_count: usize) -> Option<Self> {
         let reach = meeting.reach;
         let may_stop = meeting.drops
             || meeting.has_unknown_verdict
@@ -70,21 +106,24 @@ impl PossibleDrop {
         // Limits and checks of sanity treat a question like kube-proxy's packet, and spare an ordinary client.
         let is_ignored = meeting.drops
             && reach.selection == Selection::Everybody
-            && !reach.reads_connection
+            && !reach.depends_on_dnat
             && (reach.is_limited || reach.share == Share::Unknown);
         (may_stop && !is_ignored).then(|| Self {
             rule: meeting.name_rule(),
+            base_chain: meeting.base_chain.name.clone(),
             priority: meeting.base_chain.priority,
+            earlier_exit_count,
+            share: reach.share,
             selection: reach.selection,
             sources: meeting.sources.clone(),
-            reads_connection: reach.reads_connection,
+            depends_on_dnat: reach.depends_on_dnat,
             is_plain: meeting.drops,
         })
     }
 
-    /// Returns whether this is a rule of the administrator behind DNAT.
+    /// Returns whether this is a rule of the administrator behind DNAT that drops, or a map of verdicts by source.
     fn may_be_ban(&self) -> bool {
-        self.is_plain
+        (self.is_plain || self.selection != Selection::Everybody)
             && self.rule.stage > FilterStage::BeforeDnat
             && self.rule.handle_and_number.is_some()
             && !self.rule.chain.is_of_service_proxy()
@@ -111,10 +150,34 @@ impl Bans {
         priorities.max()
     }
 
-    /// Returns a rule that drops clients who get in if no question is asked.
-    pub fn find_first_drop(&self) -> Option<&DroppingRule> {
-        let ban = self.list_bans().next().map(|ban| &ban.rule);
-        ban.or(self.other_drop.as_ref())
+    /// Returns a rule that drops clients who get in if questions are asked at most about the `asked` ones.
+    pub fn find_drop_outside(&self, asked: &Sources) -> Option<&DroppingRule> {
+        let ban = self
+            .list_bans()
+            .find(|ban| asked.is_empty() || !(&ban.sources - asked).is_empty());
+        ban.map(|ban| &ban.rule).or(self.other_drop.as_ref())
+    }
+
+    /// Returns the clients that each rule certainly is meant to drop, given the exits that a question meets. An exit that
+    /// only the real packet may take leaves its clients in doubt.
+    fn index_intended_drops(
+        &self,
+        exits_of_question: &[PossibleExit],
+    ) -> BTreeMap<&DroppingRule, Sources> {
+        let met = BTreeSet::from_iter(exits_of_question.iter().map(|exit| &exit.rule));
+        let mut sources_by_rule = BTreeMap::<_, Sources>::new();
+        for drop in &self.intended {
+            let mut sources = drop.sources.clone();
+            for exit in self.exits.iter().take(drop.earlier_exit_count) {
+                if exit.base_chain == drop.base_chain
+                    && !(exit.is_impartial && met.contains(&exit.rule))
+                {
+                    sources -= &exit.sources;
+                }
+            }
+            *sources_by_rule.entry(&drop.rule).or_default() |= &sources;
+        }
+        sources_by_rule
     }
 
     fn list_bans(&self) -> impl Iterator<Item = &PossibleDrop> {
@@ -136,7 +199,10 @@ impl FilterTracer {
         };
         let mut may_drop = false;
         self.walk(itinerary, &mut |meeting| {
-            may_drop |= meeting.drops
+            // Without a packet, no map's element is known.
+            let is_map_of_sources = meeting.has_unknown_verdict
+                && (translated.is_none() || meeting.reach.selection != Selection::Everybody);
+            may_drop |= (meeting.drops || is_map_of_sources)
                 && meeting.handle_and_number.is_some()
                 && matches!(
                     meeting.stage,
@@ -153,9 +219,15 @@ impl FilterTracer {
     ///
     /// Fails if the rules cannot be read.
     pub fn find_bans(&mut self, translated: TracedPacket, lan: &Sources) -> io::Result<Bans> {
-        let unmarked = self.list_drops(&translated, 0, None)?;
+        let Meetings {
+            drops: unmarked,
+            exits,
+        } = self.list_meetings(&translated, 0, None)?;
         let masqueraded = match unmarked.iter().any(PossibleDrop::may_be_ban) {
-            true => self.list_drops(&translated, MASQUERADE_MARK, None)?,
+            true => {
+                self.list_meetings(&translated, MASQUERADE_MARK, None)?
+                    .drops
+            }
             false => Vec::new(),
         };
         let certain = masqueraded
@@ -168,7 +240,7 @@ impl FilterTracer {
         let is_ban = |drop: &PossibleDrop| {
             let meets_kube_proxy = of_kube_proxy.contains_key(&drop.rule);
             match drop.selection {
-                _ if drop.rule.stage > FilterStage::Forward => false,
+                _ if !drop.is_plain || drop.rule.stage > FilterStage::Forward => false,
                 // The last rule of an allow list.
                 Selection::Everybody => admits_neighbour && meets_kube_proxy,
                 // A rule that spares only the pod network meets all clients.
@@ -184,7 +256,7 @@ impl FilterTracer {
         };
         // The ordinary question has applied the rules before DNAT already.
         let (intended, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(|drop| {
-            drop.rule.stage == FilterStage::BeforeDnat && drop.is_plain
+            drop.rule.stage == FilterStage::BeforeDnat && drop.is_plain && drop.share == Share::All
                 || drop.may_be_ban() && is_ban(drop)
         });
         let mut others = others.into_iter();
@@ -193,6 +265,7 @@ impl FilterTracer {
         Ok(Bans {
             translated,
             intended,
+            exits,
             other_drop: other_drop.map(|drop| drop.rule),
         })
     }
@@ -232,17 +305,17 @@ impl FilterTracer {
             dnat_to: None,
             ..bans.translated.clone()
         };
-        let drops = self.list_drops(&question, mark, Some(end))?;
+        let Meetings { drops, exits } = self.list_meetings(&question, mark, Some(end))?;
         let mut clients = Sources::cover_family_of(question.destination.ip());
-        let [intended, met] = [&bans.intended, &drops].map(|drops| index_by_rule(drops));
+        let (intended, met) = (bans.index_intended_drops(&exits), index_by_rule(&drops));
         for drop in &drops {
-            match intended.get(&drop.rule).filter(|_| !drop.reads_connection) {
+            match intended.get(&drop.rule).filter(|_| !drop.depends_on_dnat) {
                 Some(intended) => clients -= &(&drop.sources - intended),
                 None => clients -= &drop.sources,
             }
         }
         let bypassed = bans.list_bans().find(|ban| {
-            let met = met.get(&ban.rule).filter(|_| !ban.reads_connection);
+            let met = met.get(&ban.rule).filter(|_| !ban.depends_on_dnat);
             met.is_none_or(|met| !(&ban.sources - &(&clients & met)).is_empty())
         });
         let bypassed = bypassed.map(|ban| ban.rule.clone());
@@ -253,13 +326,13 @@ impl FilterTracer {
         })
     }
 
-    /// Lists the drops of a question with an `end`, or else of a real packet.
-    fn list_drops(
+    /// Lists the rules that meet a question with an `end`, or else of a real packet.
+    fn list_meetings(
         &mut self,
         packet: &TracedPacket,
         mark: u16,
         end: Option<ForwardEnd>,
-    ) -> io::Result<Vec<PossibleDrop>> {
+    ) -> io::Result<Meetings> {
         let (last_stage, last_priority) = match end {
             Some(ForwardEnd::AtPriority(priority)) => (FilterStage::Forward, priority),
             Some(ForwardEnd::AtEgress) | None => (FilterStage::Postrouting, i32::MAX),
@@ -275,12 +348,14 @@ impl FilterTracer {
         let loopback = Addr::loopback(Family::of(packet.destination.ip())).to_ip();
         let prefix_len = if loopback.is_ipv4() { 8 } else { 128 };
         let of_host = Sources::from(ipnet::IpNet::new_assert(loopback, prefix_len));
-        let mut drops = Vec::new();
+        let mut meetings = Meetings::default();
         self.walk(itinerary, &mut |meeting| {
             let is_of_host = meeting.reach.selection == Selection::Addresses
                 && (meeting.sources - &of_host).is_empty();
-            drops.extend(PossibleDrop::from_meeting(meeting).filter(|_| !is_of_host));
+            let drop = PossibleDrop::from_meeting(meeting, meetings.exits.len());
+            meetings.drops.extend(drop.filter(|_| !is_of_host));
+            meetings.exits.extend(PossibleExit::from_meeting(meeting));
         })?;
-        Ok(drops)
+        Ok(meetings)
     }
 }

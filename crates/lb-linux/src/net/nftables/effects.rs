@@ -39,7 +39,9 @@ pub struct ClientsByEffect {
     pub with_new_tos: Sources,
     /// The clients that may get through.
     pub passing: Sources,
-    /// The clients that a rule may drop which names them, or the destination.
+    /// The clients that a policy may drop, or a rule that names neither a list nor the destination.
+    pub shut_out: Sources,
+    /// The clients that a rule for this destination may drop.
     pub singled_out: Sources,
     drops: Vec<(DroppingRule, Sources)>,
 }
@@ -100,10 +102,12 @@ impl FilterTracer {
                 clients
                     .drops
                     .push((meeting.name_rule(), meeting.sources.clone()));
-                if meeting.reach.selection == Selection::Addresses
-                    || tests_destination(meeting.expressions, packet.destination.is_ipv6())
-                {
+                if tests_destination(meeting.expressions, packet.destination.is_ipv6()) {
                     clients.singled_out |= meeting.sources;
+                } else if meeting.reach.selection <= Selection::Addresses
+                    && meeting.reach.share == Share::All
+                {
+                    clients.shut_out |= meeting.sources;
                 }
             }
         })?;

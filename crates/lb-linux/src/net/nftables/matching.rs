@@ -188,8 +188,9 @@ impl PacketView<'_> {
                         && has_type(read_u16(2)?, packet.egress.is_none(), inversions & 2),
                 )
             }
-            ("mark", 1) if let Some(mark) = self.mark => {
-                Share::from_bool(mark & read_u32(4)? == read_u32(0)?).invert_if(*info.get(8)? != 0)
+            ("mark", 1) if self.mark.unknown_bits & read_u32(4)? == 0 => {
+                Share::from_bool(self.mark.value & read_u32(4)? == read_u32(0)?)
+                    .invert_if(*info.get(8)? != 0)
             }
             (
                 "set" | "iprange" | "mac" | "geoip" | "mark" | "connmark" | "limit" | "hashlimit"

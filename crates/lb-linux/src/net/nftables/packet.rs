@@ -89,17 +89,33 @@ pub(super) struct PacketView<'a> {
     pub(super) sources: IpNet,
     pub(super) destination: SocketAddr,
     pub(super) stage: FilterStage,
-    /// `None` if the mark is not known.
-    pub(super) mark: Option<u32>,
+    pub(super) mark: Mark,
     pub(super) is_tracked: bool,
 }
+
+/// What is known of a packet's mark. The unknown bits are clear in its value.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Mark {
+    pub(super) value: u32,
+    pub(super) unknown_bits: u32,
+}
+
+impl Mark {
+    pub(super) const UNKNOWN: Self = Self {
+        value: 0,
+        unknown_bits: u32::MAX,
+    };
+}
+
+/// The default mark with which kube-proxy has a packet masqueraded, and accepts it in FORWARD.
+pub(super) const MASQUERADE_MARK: u16 = 0x4000;
 
 /// The bytes of a register, once with all unknown bits cleared and once with them set.
 pub(super) type Operand = [Vec<u8>; 2];
 
 impl TracedPacket {
     /// Returns the packet as it is in `stage`, or `None` if it does not pass that.
-    pub(super) fn view_in(&self, stage: FilterStage, mark: Option<u32>) -> Option<PacketView<'_>> {
+    pub(super) fn view_in(&self, stage: FilterStage, mark: Mark) -> Option<PacketView<'_>> {
         let (is_received, is_sent) = (self.ingress.is_some(), self.egress.is_some());
         let is_on_path = match stage {
             FilterStage::BeforeDnat | FilterStage::AfterDnat => is_received,
@@ -115,7 +131,11 @@ impl TracedPacket {
             destination: translated.unwrap_or(self.destination),
             stage,
             // Sockets and the nat table set marks too.
-            mark: mark.filter(|_| is_received && translated.is_none()),
+            mark: if is_received && translated.is_none() {
+                mark
+            } else {
+                Mark::UNKNOWN
+            },
             is_tracked: true,
         })
     }
@@ -165,9 +185,8 @@ impl PacketView<'_> {
         // The keys are NFT_META_PROTOCOL, MARK, IIF, OIF, IIFNAME, OIFNAME, NFPROTO, L4PROTO and PKTTYPE.
         Some(match key {
             1 => build_known(if is_ipv6 { &[0x86, 0xdd] } else { &[8, 0] }),
-            3 => self
-                .mark
-                .map_or_else(|| build_unknown(4), |mark| build_known(&mark.to_ne_bytes())),
+            3 => [self.mark.value, self.mark.value | self.mark.unknown_bits]
+                .map(|mark| mark.to_ne_bytes().to_vec()),
             4 => build_known(&ingress.index.to_ne_bytes()),
             5 => build_known(&egress.index.to_ne_bytes()),
             6 => build_known(&pad_name(&ingress.name)),

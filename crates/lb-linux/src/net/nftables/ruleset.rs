@@ -100,11 +100,13 @@ impl Expression {
         }
     }
 
-    /// Returns whether the expression reads more of a conntrack entry than its state and status.
-    pub(super) fn reads_connection(&self) -> bool {
+    /// Returns whether the expression reads more of a conntrack entry than its state and status, or the type of an address.
+    pub(super) fn depends_on_dnat(&self) -> bool {
         match self {
             // The keys are NFT_CT_STATE and NFT_CT_STATUS.
             Self::LoadConntrack { key } => ![0, 2].contains(key),
+            Self::LoadDestinationType { .. } => true,
+            Self::XtMatch { name, .. } if name == "addrtype" => true,
             Self::XtMatch { name, info, .. } if name == "conntrack" => {
                 let conditions = info.get(146..).and_then(|rest| rest.first_chunk());
                 conditions

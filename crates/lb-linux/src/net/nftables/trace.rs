@@ -14,7 +14,7 @@ use super::{
     legacy::LegacyTable,
     matching::Share,
     names::{ChainName, DroppingRule, QUESTION_TABLE, TableFamily},
-    packet::{FilterStage, PacketView, TracedPacket},
+    packet::{FilterStage, Mark, PacketView, TracedPacket},
     ruleset::{BaseChain, Expression, Rule, Verdict},
     sources::Sources,
 };
@@ -121,7 +121,7 @@ impl FilterTracer {
     ///
     /// Fails if the rules cannot be read.
     pub fn trace_packet(&mut self, packet: &TracedPacket) -> io::Result<FilterTrace> {
-        let (mut trace, mut mark) = (FilterTrace::default(), Some(0));
+        let (mut trace, mut mark) = (FilterTrace::default(), Mark::default());
         let chains = self
             .base_chains
             .iter()
@@ -259,7 +259,7 @@ impl FilterTracer {
         }
         walk.may_be_accepted |= may_accept && share == Share::Unknown;
         if share != Share::None && rule.expressions.contains(&Expression::SetMark) {
-            walk.view.mark = None;
+            walk.view.mark = Mark::UNKNOWN;
         }
         if share >= Share::Some && view.stage == FilterStage::BeforeDnat {
             walk.trace

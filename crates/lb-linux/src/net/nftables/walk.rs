@@ -8,7 +8,7 @@ use super::{
     conditions::{Conditions, Selection, SetContents},
     matching::Share,
     names::{ChainName, DroppingRule, is_name_of_service_proxy},
-    packet::{FilterStage, PacketView, TracedPacket},
+    packet::{FilterStage, MASQUERADE_MARK, Mark, PacketView, TracedPacket},
     ruleset::{BaseChain, Expression, Verdict},
     sources::Sources,
     trace::{FilterTracer, find_stage, is_called_for},
@@ -24,7 +24,7 @@ pub(super) struct Itinerary<'a> {
     pub(super) last_priority: i32,
     /// Whether the walk tells the clients apart. Otherwise each condition on the source may match all of them.
     pub(super) follows_sources: bool,
-    /// The mark of a packet on its way to a pod, which the walk assumes no rule to change. Only then does it enter the
+    /// The mark of a packet on its way to a pod, whose masquerade bit no rule is assumed to change. Only then does it enter the
     /// chains of a service proxy: before, they enforce the same properties of Services as Naru.
     pub(super) mark_towards_pod: Option<u32>,
     /// Whether conntrack sees the packet.
@@ -52,8 +52,8 @@ pub(super) struct Reach {
     pub(super) selection: Selection,
     /// Whether a limit lets only some packets match.
     pub(super) is_limited: bool,
-    /// Whether a condition reads what conntrack knows besides the state, such as the destination before DNAT.
-    pub(super) reads_connection: bool,
+    /// Whether a condition that is not evaluated may tell a translated packet from one that was sent to the pod.
+    pub(super) depends_on_dnat: bool,
 }
 
 /// A rule that packets may match, or a policy that may drop them.
@@ -67,6 +67,8 @@ pub(super) struct Meeting<'a> {
     /// Whether the rule is a map of verdicts whose element is not known.
     pub(super) has_unknown_verdict: bool,
     pub(super) drops: bool,
+    /// Whether the rule accepts the packet, or takes it past the rest of its chain.
+    pub(super) skips_later_rules: bool,
     pub(super) sources: &'a Sources,
     pub(super) reach: Reach,
 }
@@ -110,7 +112,11 @@ impl FilterTracer {
             ..
         } = itinerary;
         let family = packet.map_or([0; 4].into(), |packet| packet.destination.ip());
-        let (mut passing, mut mark) = (Sources::cover_family_of(family), Some(0));
+        let mut passing = Sources::cover_family_of(family);
+        let mut mark = Mark {
+            value: itinerary.mark_towards_pod.unwrap_or_default(),
+            unknown_bits: 0,
+        };
         for base_chain in Rc::clone(&self.base_chains).iter() {
             let Some(stage) = find_stage(base_chain) else {
                 continue;
@@ -126,7 +132,7 @@ impl FilterTracer {
                 base_chain,
                 stage,
                 view: view.map(|view| PacketView {
-                    mark: itinerary.mark_towards_pod.or(view.mark),
+                    mark,
                     is_tracked: itinerary.is_tracked,
                     ..view
                 }),
@@ -138,10 +144,10 @@ impl FilterTracer {
                 share: Share::All,
                 selection: Selection::Everybody,
                 is_limited: false,
-                reads_connection: false,
+                depends_on_dnat: false,
             };
             let undecided = self.walk_chain(&base_chain.name, passing, reach, &mut walk)?;
-            (passing, mark) = (walk.accepted, walk.view.and_then(|view| view.mark));
+            (passing, mark) = (walk.accepted, walk.view.map_or(mark, |view| view.mark));
             if !base_chain.has_drop_policy {
                 passing |= &undecided;
             } else if !undecided.is_empty() {
@@ -153,6 +159,7 @@ impl FilterTracer {
                     expressions: &[],
                     has_unknown_verdict: false,
                     drops: true,
+                    skips_later_rules: false,
                     sources: &undecided,
                     reach,
                 });
@@ -200,8 +207,8 @@ impl FilterTracer {
                 share: reach_of_chain.share.min(share),
                 selection: reach_of_chain.selection.max(conditions.selection),
                 is_limited: reach_of_chain.is_limited || has_any(Expression::is_limit),
-                reads_connection: reach_of_chain.reads_connection
-                    || has_any(Expression::reads_connection),
+                depends_on_dnat: reach_of_chain.depends_on_dnat
+                    || has_any(Expression::depends_on_dnat),
             };
             // A set that is empty now may get elements without a notification.
             if matching.is_empty() && reach.selection < Selection::Listed {
@@ -216,13 +223,21 @@ impl FilterTracer {
                 has_unknown_verdict: share != Share::All
                     && has_any(|expression| matches!(expression, Expression::VerdictMap { .. })),
                 drops: verdict == Some(Verdict::Drop),
+                skips_later_rules: matches!(
+                    verdict,
+                    Some(Verdict::Accept | Verdict::Return | Verdict::Goto(_))
+                ),
                 sources: &matching,
                 reach,
             });
-            if walk.itinerary.mark_towards_pod.is_none()
+            if let Some(view) = &mut walk.view
                 && rule.expressions.contains(&Expression::SetMark)
             {
-                walk.view.iter_mut().for_each(|view| view.mark = None);
+                let kept_bits = walk
+                    .itinerary
+                    .mark_towards_pod
+                    .map_or(0, |_| MASQUERADE_MARK);
+                view.mark.unknown_bits = !u32::from(kept_bits);
             }
             let Some(verdict) = verdict else {
                 continue;

@@ -360,7 +360,10 @@ fn describe_forward_questions(tracer: &mut FilterTracer, interface: &str) -> Str
     let lan = "192.0.2.0/24".parse::<ipnet::IpNet>().unwrap().into();
     let bans = tracer.find_bans(translated, &lan).unwrap();
     let Some(priority) = bans.find_last_priority() else {
-        return format!("no ban, reported: {}", bans.find_first_drop().is_some());
+        return format!(
+            "no ban, reported: {}",
+            bans.find_drop_outside(&Sources::default()).is_some()
+        );
     };
     let questions = tracer
         .plan_forward_questions(&bans, ForwardEnd::AtPriority(priority))
@@ -392,6 +395,9 @@ fn a_forward_question_is_asked_only_where_nothing_but_a_ban_can_drop_it() {
             ("list", "asks [0.0.0.0/0] with 0x4000, reported: false"),
             ("noproxy-list", "asks [] with 0x0, reported: true"),
             ("original", "asks [] with 0x0, reported: true"),
+            ("public", "asks [] with 0x0, reported: true"),
+            ("marked", "no ban, reported: true"),
+            ("early", "asks [192.0.2.7/32] with 0x0, reported: false"),
             ("ufw", "asks [0.0.0.0/0] with 0x0, reported: false"),
         ] {
             assert_eq!(
@@ -411,6 +417,10 @@ fn a_forward_question_is_asked_only_where_nothing_but_a_ban_can_drop_it() {
 #[test]
 fn only_the_clients_that_a_rule_can_match_have_its_effect() {
     check_rules("nft", "telephones.nft", |tracer| {
+        assert_eq!(
+            describe_forward_questions(tracer, "eth0"),
+            "no ban, reported: true"
+        );
         for (port, expected) in [
             (1, "10.1.0.0/25 10.1.1.0/24 10.9.0.7/32 224.0.0.0/3"),
             (2, "10.2.0.1/32 10.2.0.3/32"),

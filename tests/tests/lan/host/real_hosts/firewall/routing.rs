@@ -5,10 +5,7 @@ use std::{io::ErrorKind, net::Ipv4Addr};
 use naru_lab::Topology;
 use naru_tests::HIDE_BTF;
 
-use super::{
-    super::{CLIENT, FAR, Hosts, NODE, configure_both_families},
-    HIDE_BTF,
-};
+use super::super::{CLIENT, FAR, Hosts, NODE, configure_both_families};
 use crate::support::{
     capture::Capture,
     finding_queries::{wait_for_own_finding, wait_until_cleared},
