@@ -68,10 +68,13 @@ pub(super) fn find_bans_by_frontend<'a>(
             }
         };
         for (&index_in_programs, ingresses) in &ingresses_by_index {
-            // The pod network's own tunnel brings only pods and nodes.
-            if index_in_programs == egress.index
-                && !ingresses.iter().any(|ingress| ingress.faces_clients)
-            {
+            // The pod network's own bridge and tunnel bring only pods and nodes.
+            let may_bring_clients = |ingress: &&Ingress| {
+                let index = ingress.interface.index;
+                ingress.faces_clients
+                    || index != egress.index && network.without_pods.contains(&index)
+            };
+            if !ingresses.iter().any(may_bring_clients) {
                 continue;
             }
             // Docker and the pod networks drop only what is for their own interfaces, which one walk shows for all Services.

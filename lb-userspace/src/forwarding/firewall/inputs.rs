@@ -25,6 +25,8 @@ pub(super) struct HostFacts {
     pub(super) ingresses: Vec<Ingress>,
     /// The interfaces that have the programs, or are about to get them.
     pub(super) with_programs: BTreeSet<u32>,
+    /// The interfaces whose kind shows that they lead to no pod, such as a card or a VPN.
+    pub(super) without_pods: BTreeSet<u32>,
     /// The subnets of the interfaces that `--interface` leaves without the programs.
     pub(super) subnets_without_programs: Vec<IpNet>,
 }
@@ -95,6 +97,7 @@ impl HostFacts {
         Self {
             ingresses: ingresses.collect(),
             with_programs,
+            without_pods: snapshot.list_non_pod_interfaces_with_address().collect(),
             subnets_without_programs,
         }
     }

@@ -162,8 +162,8 @@ fn a_ban_in_forward_applies_to_remote_pods_and_a_policy_does_not() {
             None,
             "{rules:?}"
         );
+        assert_eq!(node.count_questions(), 0, "{rules:?}");
     }
-    assert_eq!(node.count_questions(), 0);
 
     node.assert_ban_applies(&[DOCKER, BAN]);
     node.assert_ban_applies(&[DOCKER, KUBE_PROXY, BAN_BY_IPSET]);

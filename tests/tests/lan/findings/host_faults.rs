@@ -32,6 +32,8 @@ const FIREWALLS: [(&str, &str); 2] = [
     ),
 ];
 
+const BAN: &str = "iptables -A FORWARD -s 192.168.56.1 -j DROP";
+
 fn install_firewall(node: &NetNs, firewall: &str) {
     let rules = format!("add table ip firewall\n{firewall}\n");
     node.run_with_stdin("nft", &["-f", "-"], &rules).unwrap();
@@ -185,16 +187,23 @@ fn a_client_that_the_owner_has_banned_is_no_trouble_and_moves_no_vip() {
     let cluster = GroupBuilder::nodes(2).with_pods("nest-server", 2).start();
     let (lab, first) = (cluster.lab(), wait_for_stable_owner(&cluster));
     let owner = cluster.agent(&first).unwrap();
-    lab.netns(&first)
-        .run_shell("iptables -A FORWARD -s 192.168.56.1 -j DROP")
-        .unwrap();
+    lab.netns(&first).run_shell(BAN).unwrap();
     let _traffic = keep_requesting(lab, URL);
-    let finding = wait_for_own_finding(owner, "host-firewall-drops", "warning", VIP);
+    std::thread::sleep(Duration::from_secs(8));
+    assert!(lab.client().get(URL).is_err());
+    owner.run_cli(&["status", "--check"]).unwrap();
+    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [first]);
+}
+
+#[test]
+fn a_ban_on_the_way_to_a_local_pod_is_a_warning_that_advises_no_exception() {
+    let scene = Scene::new();
+    scene.set_endpoints(&scene.pods_by_locality(true));
+    scene.node().run_shell(BAN).unwrap();
+    let _traffic = keep_requesting(&scene.lab, URL);
+    let finding = wait_for_own_finding(&scene.agent, "host-firewall-drops", "warning", VIP);
     assert!(
         !string_field(&finding, "remedy").contains("ACCEPT"),
         "{finding}"
     );
-    std::thread::sleep(Duration::from_secs(4));
-    owner.run_cli(&["status", "--check"]).unwrap();
-    assert_eq!(cluster.probe_arp_responders(VIP).unwrap(), [first]);
 }

@@ -124,7 +124,7 @@ fn a_container_on_the_bridge_is_never_taken_for_a_pod_during_a_restart() {
     let address = scene.lab.topology().machine_address(GUEST).unwrap();
     let rule = format!(
         "table ip guests {{ chain forward {{ type filter hook forward priority 0; \
-         ip saddr {address} reject with tcp reset; }}; }}"
+         ip saddr {address} counter; }}; }}"
     );
     scene.node().run("nft", &[&rule]).unwrap();
     wait_until("the address is announced", || {
@@ -136,6 +136,8 @@ fn a_container_on_the_bridge_is_never_taken_for_a_pod_during_a_restart() {
     guest
         .run_inside(|| scene.repeat_during_restart(connect))
         .unwrap();
+    let table = scene.node().run_shell("nft list table ip guests").unwrap();
+    assert!(table.contains("counter packets 0 "), "{table}");
 }
 
 /// Builds a lab in which the guest runs nginx, after `prepare` has configured its addresses. Then
