@@ -4,6 +4,7 @@
 use std::{
     fs,
     net::{SocketAddr, TcpStream},
+    os::unix::fs::PermissionsExt,
     path::Path,
     sync::atomic::{AtomicBool, Ordering},
     thread,
@@ -152,7 +153,10 @@ fn upgrade_control_plane_node(launcher: &[&str], is_api_server_first: bool) {
     manifests.write_service(&service).unwrap();
     let config = lab.dir().join("api.yaml");
     let servers = "backends: [192.168.56.101:6443, 192.168.56.102:6443]";
-    fs::write(&config, format!("services: [{{name: api-server, frontend: '192.168.56.10:6443', snat_source: vip, {servers}}}]")).unwrap();
+    fs::write(&config, format!("nodes: {{nuc01: 192.168.56.101}}\nservices: [{{name: api-server, frontend: '192.168.56.10:6443', snat_source: vip, {servers}}}]")).unwrap();
+    let key = lab.dir().join("sa.key");
+    fs::write(&key, "the key of the service accounts").unwrap();
+    fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     // The kernel completes the handshakes of a few thousand connections that nobody accepts.
     let _servers = [NODE, "nuc02"].map(|node| {
         let listen = || std::net::TcpListener::bind("0.0.0.0:6443").unwrap();
@@ -174,6 +178,8 @@ fn upgrade_control_plane_node(launcher: &[&str], is_api_server_first: bool) {
         select_program(program, launcher)
             .arg("--config")
             .arg(&config)
+            .args(["--gossip-address=0.0.0.0:7949", "--gossip-key"])
+            .arg(&key)
     };
     let of_cluster = |program: &Path| select_program(program, launcher).with_manifests(&manifests);
     let mut api_agent = lab
