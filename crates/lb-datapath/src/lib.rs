@@ -33,6 +33,7 @@ mod upgrade;
 pub use self::{
     attach::{
         cgroup::{API_SERVER_PIN_DIR_SUFFIX, find_cgroup2, has_third_party_connect_programs},
+        firewall::PlannedEndPoint,
         hook_probes::PeerProbeReply,
         interfaces::AttachMode,
         steer::SkLookupListeners,
@@ -60,8 +61,8 @@ pub use self::{
         failure::{FailureKind, HostFailure},
         interfaces::AttachedHook,
         plan::{
-            HookObstacle, HookPurpose, HostPart, HostPlan, HostSetting, Planned, PlannedEndPoint,
-            PlannedHook, PlannedInterfaces, PlannedNodeVeth, PlannedPods, PlannedQuestions,
+            HookObstacle, HookPurpose, HostPart, HostPlan, HostSetting, Planned, PlannedHook,
+            PlannedInterfaces, PlannedNodeVeth, PlannedPods, PlannedQuestions,
         },
         writer::HostWriter,
     },

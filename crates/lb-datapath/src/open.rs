@@ -6,10 +6,13 @@ use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
 use lb_model::format_error_chain;
 
 use super::{
-    attach::{firewall::EndPoint, socket::SOCKET_PROGRAMS, tc::TcHook},
+    attach::{
+        firewall::{EndPoint, PlannedEndPoint},
+        socket::SOCKET_PROGRAMS,
+        tc::TcHook,
+    },
     error::{DatapathError, Result},
     heap,
-    host::plan::PlannedEndPoint,
     load::{
         TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, decompress_object,
         load_object, load_programs,

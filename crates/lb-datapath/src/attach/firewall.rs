@@ -29,12 +29,26 @@ use super::{netfilter_program::ProgramInputs, steer::NAMESPACE, unpin};
 use crate::{
     Datapath,
     error::{DatapathError, Result},
-    host::plan::PlannedEndPoint,
     kernel::syscall,
     load::{find_program, load_error},
     maps::{dirs, table},
     pin_dir::{LINKS_DIR, list_pins},
 };
+
+/// The places where the questions of [`lb_common::firewall`] end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PlannedEndPoint {
+    /// The stage behind which the ordinary questions end.
+    pub last_stage: FilterStage,
+    /// The highest priority in FORWARD at which forward questions may end, if any are asked. Netfilter links need one of
+    /// [`Self::FORWARD_PRIORITIES`] up to it.
+    pub forward_priority: Option<i32>,
+}
+
+impl PlannedEndPoint {
+    /// The number of priorities that the end of the forward questions may take.
+    pub const FORWARD_PRIORITIES: i32 = 4;
+}
 
 const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
 /// The `sk_lookup` program that hears the table, and the pin of its link.

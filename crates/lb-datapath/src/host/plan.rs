@@ -13,9 +13,9 @@ use lb_common::{
     BridgePort, Family, PodVeth,
     firewall::{Entrance, Questions},
 };
-use lb_linux::net::{FrontendAliasRoute, QuestionRoutes, nftables::FilterStage};
+use lb_linux::net::{FrontendAliasRoute, QuestionRoutes};
 
-use crate::attach::interfaces::AttachMode;
+use crate::attach::{firewall::PlannedEndPoint, interfaces::AttachMode};
 
 /// The wanted state of one part of the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,21 +73,6 @@ impl HostPlan {
             ..Self::default()
         }
     }
-}
-
-/// The places where the questions of [`lb_common::firewall`] end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlannedEndPoint {
-    /// The stage behind which the ordinary questions end.
-    pub last_stage: FilterStage,
-    /// The highest priority in FORWARD at which forward questions may end, if any are asked. Netfilter links need one of
-    /// [`Self::FORWARD_PRIORITIES`] up to it.
-    pub forward_priority: Option<i32>,
-}
-
-impl PlannedEndPoint {
-    /// The number of priorities that the end of the forward questions may take.
-    pub const FORWARD_PRIORITIES: i32 = 4;
 }
 
 /// The questions about the clients of one entrance.

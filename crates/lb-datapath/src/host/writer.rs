@@ -13,13 +13,17 @@ use lb_model::format_error_chain;
 use super::{
     failure::{FailureKind, HostFailure},
     interfaces::{AttachedHook, InterfaceWriter},
-    plan::{HostPart, HostPlan, HostSetting, Planned, PlannedEndPoint},
+    plan::{HostPart, HostPlan, HostSetting, Planned},
     pods::PodWriter,
     questions::QuestionWriter,
     removal::{PlannedDevices, remove_unplanned},
     settings::write_setting,
 };
-use crate::{Datapath, Direction, attach::tc::AttachRole, error::Result};
+use crate::{
+    Datapath, Direction,
+    attach::{firewall::PlannedEndPoint, tc::AttachRole},
+    error::Result,
+};
 
 /// The only writer of what a [`HostPlan`] describes.
 #[derive(Default)]

@@ -43,7 +43,7 @@ impl RuleChanges {
                         .0
                         .socket_ref()
                         .recv(&mut &mut [0_u8; 1][..], 0)
-                        .map(drop)
+                        .map(drop);
                 }
             }
         }

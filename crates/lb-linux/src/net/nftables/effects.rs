@@ -68,7 +68,7 @@ impl FilterTracer {
     ) -> io::Result<PossibleEffects> {
         let mut effects = PossibleEffects::default();
         self.walk(Itinerary::new(packet, last_stage), &mut |meeting| {
-            effects.record(meeting)
+            effects.record(meeting);
         })?;
         Ok(effects)
     }

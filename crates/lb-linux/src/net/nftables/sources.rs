@@ -73,7 +73,12 @@ impl Sources {
 
 impl From<IpNet> for Sources {
     fn from(network: IpNet) -> Self {
-        Self([convert_to_bits(network.network())..=convert_to_bits(network.broadcast())].into())
+        Self(
+            std::iter::once(
+                convert_to_bits(network.network())..=convert_to_bits(network.broadcast()),
+            )
+            .collect(),
+        )
     }
 }
 
