@@ -80,7 +80,8 @@ impl Addr {
     /// Returns `V4` for an IPv4-mapped address and `V6` for any other.
     #[inline(always)]
     pub const fn family(&self) -> Family {
-        if self.0[0] == 0 && self.0[1] == 0 && self.0[2] == V4_MAPPED_WORD {
+        // With a branch for each word, the verifier would check all later code once for each way of being IPv6.
+        if self.0[0] | self.0[1] | (self.0[2] ^ V4_MAPPED_WORD) == 0 {
             Family::V4
         } else {
             Family::V6

@@ -10,7 +10,7 @@ use lb_common::{Protocol, Verdict, checksum};
 use crate::packet::{
     frame::{Context, Frame, l4_checksum_offset},
     headers::{FragmentKind, Headers, PayloadKind},
-    protocol::{ETH_HEADER_LEN, IPV4_HEADER_LEN, pseudo_header_sum, sum_header_words},
+    protocol::{ETH_HEADER_LEN, IPV4_HEADER_LEN, pseudo_header_sum, sum_words},
     view::WireValue,
 };
 
@@ -75,7 +75,7 @@ pub fn cut_to_next_fragment<F: Frame>(
     frame.write_bytes_at(ETH_HEADER_LEN + 2, (headers.ip_len as u16).to_be())?;
     frame.write_bytes_at(ETH_HEADER_LEN + 6, fragment_flags.to_be())?;
     frame.write_bytes_at(ETH_HEADER_LEN + 10, 0_u16)?;
-    let sum = sum_header_words(&read_at::<F, [u32; 5]>(frame, ETH_HEADER_LEN)?);
+    let sum = sum_words(&read_at::<F, [u32; 5]>(frame, ETH_HEADER_LEN)?);
     frame.write_bytes_at(ETH_HEADER_LEN + 10, checksum::checksum_from_sum(sum))
 }
 

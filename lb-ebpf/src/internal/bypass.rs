@@ -47,9 +47,8 @@ pub fn find_path(ctx: Context<'_>, scratch: &mut Scratch) -> Option<()> {
 #[inline(always)]
 pub fn redirect_to_pod(frame: &mut TcFrame<false>, scratch: &Scratch) -> Result<i32, Verdict> {
     let ctx = frame.context();
-    let (Some(network), Some(src_mac)) = (parse_ip_header(ctx), ctx.view.load::<[u8; 6]>(6)) else {
-        return Err(Verdict::EmitFailed);
-    };
+    let src_mac: [u8; 6] = ctx.view.load(6).ok_or(Verdict::EmitFailed)?;
+    let network = parse_ip_header(ctx).ok_or(Verdict::EmitFailed)?;
     // A bridge keeps the source MAC address and the TTL, and a router changes both.
     if src_mac != scratch.dst_and_src_macs[1] {
         let packet = parse_l4_header(ctx.view, &network).ok_or(Verdict::EmitFailed)?;

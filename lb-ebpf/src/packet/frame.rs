@@ -21,7 +21,7 @@ use crate::{
         headers::{FragmentKind, Headers},
         protocol::{
             DEFAULT_TTL, ETH_HEADER_LEN, IPV4_HEADER_LEN, IPV4_TTL_OFFSET, IPV6_HOP_LIMIT_OFFSET,
-            checksum_offset_in_l4_header, sum_header_words,
+            checksum_offset_in_l4_header, sum_words,
         },
         view::{PacketView, WireValue},
     },
@@ -166,7 +166,7 @@ pub trait Frame {
                     tuple.src.v4_word(),
                     tuple.dst.v4_word(),
                 ];
-                let [a, b] = checksum::checksum_from_sum(sum_header_words(&words)).to_ne_bytes();
+                let [a, b] = checksum::checksum_from_sum(sum_words(&words)).to_ne_bytes();
                 words[2] = u32::from_ne_bytes([DEFAULT_TTL, protocol, a, b]);
                 self.write_bytes_at(offset, words)
             }

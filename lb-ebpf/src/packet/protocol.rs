@@ -153,9 +153,9 @@ pub fn is_unicast(addr: &Addr) -> bool {
     }
 }
 
-/// Returns the unfolded checksum sum of a 20-byte header.
+/// Returns the unfolded checksum sum of `words`.
 #[inline(always)]
-pub fn sum_header_words(words: &[u32; 5]) -> u64 {
+pub fn sum_words<const LEN: usize>(words: &[u32; LEN]) -> u64 {
     words.iter().map(|&word| u64::from(word)).sum()
 }
 

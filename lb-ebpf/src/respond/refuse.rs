@@ -11,8 +11,9 @@ use crate::{
         protocol::{
             ICMP_HEADER_LEN, TCP_HEADER_LEN, icmp_port_unreachable_type_and_code,
             icmp_protocol_for, icmp_too_big_type_and_code, ip_header_len, is_unicast,
-            pseudo_header_sum, sum_header_words,
+            pseudo_header_sum, sum_words,
         },
+        view::PacketView,
     },
     support::{
         addresses::is_translated_for_loopback_backend,
@@ -26,6 +27,8 @@ use crate::{
 const MAX_QUOTED_IP_HEADER_LEN: usize = 128;
 /// Maximum length of the quoted packet in an ICMP error, in 32-bit words.
 const MAX_QUOTE_WORDS: usize = max_icmp_quote_len(Family::V6) / 4;
+/// The number of words of the quote that one iteration sums. The verifier's work grows with the iterations.
+const WORDS_PER_BLOCK: usize = 8;
 /// Maximum number of 16-bit words after the MAC addresses in a link header: two VLAN tags and the
 /// EtherType.
 const MAX_LINK_HEADER_WORDS: usize = 5;
@@ -120,8 +123,7 @@ fn write_tcp_reset<F: Frame>(frame: &mut F, headers: &Headers) -> Result<(), Ver
         u32::from_ne_bytes([(TCP_HEADER_LEN as u8 / 4) << 4, response_flags, 0, 0]),
         0,
     ];
-    let total =
-        sum_header_words(&tcp) + pseudo_header_sum(&response, response.protocol, TCP_HEADER_LEN);
+    let total = sum_words(&tcp) + pseudo_header_sum(&response, response.protocol, TCP_HEADER_LEN);
     let [high, low] = checksum::checksum_from_sum(total).to_ne_bytes();
     tcp[4] = u32::from_ne_bytes([high, low, 0, 0]);
 
@@ -164,18 +166,13 @@ fn write_icmp_error<F: Frame>(
     if view.len() != quote_offset + quote_len {
         return Err(Verdict::EmitFailed);
     }
-    // The loop stops at the end of the frame rather than at `quote_len`, and folds the carry at
-    // once. The verifier's state is then the same after any number of iterations, so it checks the
-    // following code only once.
-    let mut quote_sum = 0_u32;
-    for word in 0..MAX_QUOTE_WORDS {
-        let Some(bytes) = view.load::<u32>(quote_offset + word * 4) else {
-            break;
-        };
-        let sum = u64::from(quote_sum) + u64::from(bytes);
-        quote_sum = (sum + (sum >> 32)) as u32;
-    }
-    total += u64::from(quote_sum);
+    total += u64::from(sum_blocks::<WORDS_PER_BLOCK>(
+        view,
+        quote_offset,
+        MAX_QUOTE_WORDS / WORDS_PER_BLOCK,
+    ));
+    let rest_offset = quote_offset + (quote_len & !(4 * WORDS_PER_BLOCK - 1));
+    total += u64::from(sum_blocks::<1>(view, rest_offset, WORDS_PER_BLOCK - 1));
     // Add the last one to three bytes if the quote's length is not a multiple of four.
     let aligned_len = quote_len & !3;
     for byte in 0..3 {
@@ -194,6 +191,24 @@ fn write_icmp_error<F: Frame>(
     frame.write_ip_header(l3, &response, protocol, ICMP_HEADER_LEN + quote_len)?;
     let message = [u32::from_ne_bytes([icmp_type, code, a, b]), rest_of_header];
     frame.write_bytes_at(l3 + ip_header_len(family), message)
+}
+
+/// Returns the ones' complement sum of up to `max_count` blocks of `WORDS` words from `offset` on.
+///
+/// The loop stops at the end of the frame rather than at a length, and folds the carry at once. The verifier's state is
+/// then the same after any number of iterations, so it checks the following code only once.
+#[inline(always)]
+fn sum_blocks<const WORDS: usize>(view: PacketView<'_>, offset: usize, max_count: usize) -> u32 {
+    let mut total = 0_u32;
+    for block in 0..max_count {
+        let Some(words) = view.load::<[u32; WORDS]>(offset + block * WORDS * 4) else {
+            break;
+        };
+        let sum = u64::from(total) + sum_words(&words);
+        let sum = (sum & u64::from(u32::MAX)) + (sum >> 32);
+        total = (sum + (sum >> 32)) as u32;
+    }
+    total
 }
 
 /// Copies the link header of `len` bytes from offset `from` to the start of the frame, and swaps
