@@ -100,16 +100,24 @@ impl FileSourceReloader {
 
     /// Returns a closure that reads the `stat` data of the source's files, as input for
     /// [`Self::find_changes`]. The closure blocks on file I/O.
-    pub(super) fn build_poll_task(&self) -> Box<dyn FnOnce() -> PolledFiles + Send> {
+    pub(super) fn build_poll_task(&self) -> Box<dyn Fn() -> PolledFiles + Send> {
         match self {
             Self::Manifests(directory) => {
                 let list = directory.build_directory_listing_task();
-                Box::new(|| PolledFiles::Manifests(list()))
+                Box::new(move || PolledFiles::Manifests(list()))
             }
             Self::Config(file) => {
                 let path = file.path.clone();
                 Box::new(move || PolledFiles::Config(stat_file(&path)))
             }
+        }
+    }
+
+    /// Returns whether [`Self::find_changes`] will always give the same answer for the same `stat` data.
+    pub(super) fn is_settled(&self) -> bool {
+        match self {
+            Self::Manifests(directory) => directory.is_settled(),
+            Self::Config(_) => true,
         }
     }
 
@@ -128,6 +136,7 @@ impl FileSourceReloader {
 }
 
 /// The `stat` data of a source's files.
+#[derive(PartialEq)]
 pub(super) enum PolledFiles {
     Manifests(DirectoryListing),
     Config(Option<FileStat>),

@@ -16,10 +16,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
     fs,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        mpsc::{Receiver, RecvTimeoutError, channel},
+    },
     time::Duration,
 };
 
@@ -36,7 +40,7 @@ use tokio::{
 use super::{
     ConfigSource, LoadResult, MAX_DEBOUNCE, SourceUpdate,
     manifest::{self, ChangedFiles},
-    reader::FileSourceReloader,
+    reader::{FileSourceReloader, PolledFiles},
     state_file,
 };
 
@@ -107,12 +111,15 @@ async fn watch_files(
     let mut next_poll = detected_at + POLL_INTERVAL;
     // Each set holds at most one job.
     let (mut polls, mut saves) = (JoinSet::new(), JoinSet::new());
+    let (mut last_poll, mut running_poll) = (None, None);
     loop {
         // Set up the watches before reading, so that a concurrent change produces an event.
         if watches.watch_recreated_directories() {
             changed_files = ChangedFiles::All;
         }
         changed_files.merge(watches.take_changed_files());
+        // The next poll must be compared with what this load reads.
+        drop((last_poll.take(), running_poll.take()));
         let load = move |reader: &mut FileSourceReloader| {
             let start = Instant::now();
             let result = reader.reload(&changed_files);
@@ -173,18 +180,45 @@ async fn watch_files(
                     let Some(poll) = reader.as_ref().map(FileSourceReloader::build_poll_task) else {
                         return;
                     };
-                    let start = Instant::now();
-                    polls.spawn_blocking(move || (poll(), start.elapsed()));
+                    let ((running, cancelled), unchanged) = (channel(), last_poll.take());
+                    running_poll = Some(running);
+                    polls.spawn_blocking(move || poll_while_unchanged(poll, unchanged.as_ref(), &cancelled));
                 }
                 Some(polled) = polls.join_next() => {
-                    let Ok((listing, cost)) = polled else { return };
+                    let Ok(polled) = polled else { return };
+                    let Some((listing, cost)) = polled else {
+                        next_poll = Instant::now() + POLL_INTERVAL;
+                        continue;
+                    };
                     next_poll = schedule_next_poll(cost);
                     if let Some(changes) = reader.as_ref().and_then(|reader| reader.find_changes(&listing)) {
                         break (Instant::now(), changes);
                     }
+                    last_poll = reader.as_ref().is_some_and(FileSourceReloader::is_settled).then_some(listing);
                 }
             }
         };
+    }
+}
+
+/// Polls until the result is not `unchanged`, and returns it with its cost, unless the sender of `cancelled` goes first.
+/// While nothing changes, each poll thus wakes only this thread.
+fn poll_while_unchanged(
+    poll: impl Fn() -> PolledFiles,
+    unchanged: Option<&PolledFiles>,
+    cancelled: &Receiver<Infallible>,
+) -> Option<(PolledFiles, Duration)> {
+    loop {
+        let start = Instant::now();
+        let (polled, cost) = (poll(), start.elapsed());
+        if unchanged != Some(&polled) {
+            return Some((polled, cost));
+        }
+        if cancelled.recv_timeout(schedule_next_poll(cost) - Instant::now())
+            != Err(RecvTimeoutError::Timeout)
+        {
+            return None;
+        }
     }
 }
 

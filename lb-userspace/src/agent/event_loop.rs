@@ -47,10 +47,10 @@ pub(super) async fn handle_events(
     state: &mut AgentState,
     sources: &mut EventSources,
     stop_signals: &mut StopSignals,
+    mut timer: Timer,
 ) -> anyhow::Result<StopReason> {
     let is_in_cluster = matches!(state.node.options.config_source, ConfigSource::Cluster(_));
     let mut is_reloading = false;
-    let mut timer = Timer::new().context("creating a timer")?;
     let mut network_batch_end = None;
     let (mut next_map_check_at, mut next_tick_at) = (Instant::now(), Instant::now());
     loop {

@@ -18,7 +18,7 @@ use anyhow::Context;
 use lb_api::server::{MAX_CLIENTS, PendingRequest, RunDirLock};
 use lb_datapath::PinLifetime;
 use lb_health::HealthChecker;
-use lb_linux::{announce::Announcer, net::NetlinkClient};
+use lb_linux::{announce::Announcer, net::NetlinkClient, timer::Timer};
 use lb_model::Service;
 use lb_observe::{
     metrics::{self, AgentMetrics},
@@ -60,6 +60,7 @@ pub(crate) async fn run(
     options: Options,
     object: &'static [u8],
     mut stop_signals: StopSignals,
+    timer: Timer,
 ) -> anyhow::Result<()> {
     let hangup = signal(SignalKind::hangup()).context("SIGHUP")?;
     let pin_lifetime = lb_datapath::check_bpf_prerequisites(&options.datapath.pin_dir)?;
@@ -76,7 +77,7 @@ pub(crate) async fn run(
         return Ok(());
     };
     notify_systemd(NotifyState::Ready);
-    let reason = handle_events(&mut state, &mut sources, &mut stop_signals).await?;
+    let reason = handle_events(&mut state, &mut sources, &mut stop_signals, timer).await?;
     notify_systemd(NotifyState::Stopping);
     stop(&mut state, reason, pin_lifetime).await;
     Ok(())

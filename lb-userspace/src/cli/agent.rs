@@ -35,7 +35,10 @@ use crate::options::{
     gossip::GossipOptions,
     interfaces::InterfaceSelector,
 };
-use crate::runtime::stop_signals::{StopReason, StopSignals};
+use crate::runtime::{
+    stop_signals::{StopReason, StopSignals},
+    threads::run_event_loop,
+};
 
 const USAGE: &str = "\
 naru agent --kubernetes [OPTIONS]
@@ -393,7 +396,9 @@ pub(super) fn run(
     if is_only_check {
         return Ok(check_firewall(&options));
     }
-    run_on_new_runtime(in_cluster::run_agent(in_cluster, options, bpf_object))?;
+    run_event_loop(async |timer| {
+        in_cluster::run_agent(in_cluster, options, bpf_object, timer).await
+    })?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -417,24 +422,8 @@ pub fn run_agent_until(
         dirs: AgentDirs,
     }
     let CommandLine { args, dirs } = clap::Parser::try_parse_from(arguments)?;
-    run_on_new_runtime(crate::agent::run(
-        args.into_options(dirs)?,
-        bpf_object,
-        StopSignals::from_future(stop),
-    ))
-}
-
-fn run_on_new_runtime(agent: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("starting the runtime")?;
-    let result = runtime.block_on(agent);
-    // Do not wait for tasks that are blocked on the network, because their results are no longer
-    // needed.
-    runtime.shutdown_background();
-    result
+    let (options, stop_signals) = (args.into_options(dirs)?, StopSignals::from_future(stop));
+    run_event_loop(async |timer| crate::agent::run(options, bpf_object, stop_signals, timer).await)
 }
 
 fn check_firewall(options: &Options) -> ExitCode {

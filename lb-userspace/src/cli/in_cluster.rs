@@ -7,6 +7,7 @@ use std::{
 };
 
 use lb_api::ReplaceKubeProxyMode;
+use lb_linux::timer::Timer;
 use lb_source::ConfigSource;
 
 use super::heading;
@@ -54,9 +55,10 @@ pub(super) async fn run_agent(
     args: Args,
     mut options: Options,
     bpf_object: &'static [u8],
+    timer: Timer,
 ) -> anyhow::Result<()> {
     let ConfigSource::Cluster(cluster) = &mut options.config_source else {
-        return agent::run(options, bpf_object, StopSignals::register()?).await;
+        return agent::run(options, bpf_object, StopSignals::register()?, timer).await;
     };
     options.daemon_set = args.daemonset.clone().map(Into::into);
     let removal = match args.daemonset {
@@ -92,7 +94,7 @@ pub(super) async fn run_agent(
     let mode = args.replace_kube_proxy;
     options.kube_proxy_detector =
         Some(kube_proxy::start_service_proxy_selection(mode, node, healthz, cluster).await);
-    agent::run(options, bpf_object, StopSignals::register()?).await?;
+    agent::run(options, bpf_object, StopSignals::register()?, timer).await?;
     match removal {
         Some(removal) => removal.clean_up_if_uninstalled(&pin_dir, &run_dir).await,
         None => Ok(()),

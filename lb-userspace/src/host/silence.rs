@@ -128,8 +128,7 @@ impl SilentInterfaceMonitor {
                 .retain(|neighbour| !responders.contains(neighbour));
             if reception.neighbours.is_empty() && !is_cut_off {
                 reception.ticks_with_probes_sent = 0;
-                let neighbours =
-                    list_neighbours_other_than_nodes(link.index, netlink, &nodes()).await?;
+                let neighbours = list_neighbours_other_than_nodes(link.index, &nodes())?;
                 for (neighbour, mac) in &neighbours {
                     self.prober.suggest_mac_address(*neighbour, *mac);
                 }
@@ -273,12 +272,11 @@ fn count_packets_from_lan(link: &Link, snapshot: &NetworkSnapshot) -> io::Result
 
 /// Returns the addresses of the resolved neighbours on `interface`, except those that have the same
 /// MAC address as one of the IP addresses in `nodes`.
-async fn list_neighbours_other_than_nodes(
+fn list_neighbours_other_than_nodes(
     interface: u32,
-    netlink: &NetlinkClient,
     nodes: &BTreeSet<IpAddr>,
 ) -> anyhow::Result<Vec<(IpAddr, Mac)>> {
-    let neighbours = netlink.resolved_neighbours(&[interface].into()).await?;
+    let neighbours = net::list_resolved_neighbours(&[interface].into())?;
     let of_nodes = neighbours.iter().filter(|(_, ip, _)| nodes.contains(ip));
     let node_macs: BTreeSet<_> = of_nodes.map(|(.., mac)| mac).collect();
     let others = neighbours

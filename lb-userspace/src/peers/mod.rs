@@ -361,7 +361,7 @@ impl Peers {
             self.services.compare_files(&self.gossip, desired);
         }
         let have_endpoints_moved = self.addresses.record_peer_addresses(&self.gossip, source);
-        let have_paths_changed = self.probe_dsr_paths(host, store, datapath).await
+        let have_paths_changed = self.probe_dsr_paths(host, store, datapath)
             | self.check_return_paths(host, datapath).await;
         let has_received_packets = host.silent_interfaces().has_received_packets();
         self.is_cut_off |= !has_received_packets && self.hears_nobody();
@@ -373,7 +373,7 @@ impl Peers {
 
     /// Probes whether packets forwarded by DSR reach each peer. Returns whether the way to forward
     /// them has changed.
-    async fn probe_dsr_paths(
+    fn probe_dsr_paths(
         &mut self,
         host: &HostNetwork,
         store: &mut StateStore,
@@ -382,10 +382,8 @@ impl Peers {
         let paths = self
             .forwarding
             .list_paths_to_probe(&self.gossip, host.links());
-        let probed = self
-            .dsr_paths
-            .probe_paths(paths, self.uses_dsr, datapath, host.netlink());
-        if let Err(error) = probed.await {
+        let probed = self.dsr_paths.probe_paths(paths, self.uses_dsr, datapath);
+        if let Err(error) = probed {
             tracing::warn!("probing the paths to the other nodes: {error:#}");
         }
         (self.dsr_paths).forget_failures_of_unknown_peers(|name| self.gossip.has_heard_peer(name));

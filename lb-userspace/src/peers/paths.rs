@@ -13,7 +13,7 @@ use std::{
 use lb_common::{hook_probe::HookProbeToken, peer_probe::DUMMY_SOURCES};
 use lb_datapath::{Datapath, PeerProbeReply};
 use lb_linux::{
-    net::{Link, NetlinkClient},
+    net::{Link, list_resolved_neighbours},
     peer_probe::{PeerProbeSender, send_routed_probe},
 };
 use lb_model::Mac;
@@ -181,12 +181,11 @@ impl DsrPathMonitor {
     }
 
     /// Collects the replies to the last probes, and sends the next. Call it on every tick.
-    pub(crate) async fn probe_paths(
+    pub(crate) fn probe_paths(
         &mut self,
         paths: BTreeMap<String, DsrPathToPeer>,
         uses_dsr: bool,
         datapath: &mut Datapath,
-        netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
         self.tick += 1;
         for (name, peer) in &mut self.peers {
@@ -240,7 +239,7 @@ impl DsrPathMonitor {
             self.needs_own_source_mac = is_filtered;
         }
         self.decide_on_tunnel();
-        self.send_probes(&paths, uses_dsr, datapath, netlink).await
+        self.send_probes(&paths, uses_dsr, datapath)
     }
 
     /// Concludes from the replies of the on-link peers whether this node's own frames cross a bridge with
@@ -283,12 +282,11 @@ impl DsrPathMonitor {
         self.needs_tunnel_on_link
     }
 
-    async fn send_probes(
+    fn send_probes(
         &mut self,
         paths: &BTreeMap<String, DsrPathToPeer>,
         uses_dsr: bool,
         datapath: &mut Datapath,
-        netlink: &NetlinkClient,
     ) -> anyhow::Result<()> {
         // Both maps have the same keys.
         let mut due: Vec<_> = self.peers.values_mut().zip(paths.values()).collect();
@@ -310,7 +308,7 @@ impl DsrPathMonitor {
             .collect();
         let neighbours = match interfaces.is_empty() {
             true => Vec::new(),
-            false => netlink.resolved_neighbours(&interfaces).await?,
+            false => list_resolved_neighbours(&interfaces)?,
         };
         for (
             peer,

@@ -33,8 +33,13 @@ impl ProgramInspector {
             .config_source
             .is_plain()
             .then(|| lb_health::list_programs(desired));
-        self.job
-            .start(move || inspect_programs(&launcher, checks.unwrap_or_default(), notify));
+        let checks = checks.unwrap_or_default();
+        if checks.is_empty() && notify.is_none() {
+            self.findings.clear();
+        } else {
+            self.job
+                .start(move || inspect_programs(&launcher, checks, notify));
+        }
     }
 
     pub(super) fn list_findings(&self) -> impl Iterator<Item = Finding> {

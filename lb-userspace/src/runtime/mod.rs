@@ -5,3 +5,4 @@ pub(crate) mod log_writer;
 pub(crate) mod outdated;
 pub(crate) mod paced_job;
 pub(crate) mod stop_signals;
+pub(crate) mod threads;

@@ -62,7 +62,9 @@ use rtnetlink::{
     sys::protocols::NETLINK_ROUTE,
 };
 
-pub use self::neighbour::{merge_neighbour_mac, revalidate_stale_neighbour};
+pub use self::neighbour::{
+    list_resolved_neighbours, merge_neighbour_mac, revalidate_stale_neighbour,
+};
 pub use self::{
     abort::abort_sockets,
     connections::{
@@ -385,9 +387,8 @@ impl NetlinkClient {
         if neighbours.is_empty() {
             return Ok(());
         }
-        let entries = self
-            .dump_neighbours(|entry| neighbours.contains(&entry.ifindex_and_ip))
-            .await?;
+        let entries = neighbour::dump_entries(|entry| neighbours.contains(&entry.ifindex_and_ip));
+        let entries = entries.map_err(NetError::Socket)?;
         let already_managed = entries.iter().filter(|entry| {
             entry.is_managed_or_static && entry.resolution != NeighbourResolution::Failed
         });
@@ -398,40 +399,6 @@ impl NetlinkClient {
                 .await?;
         }
         Ok(())
-    }
-
-    /// Returns the resolved unicast neighbours on these interfaces, as (interface index, IP
-    /// address, MAC address). IPv6 link-local addresses are skipped.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the kernel does not answer.
-    pub async fn resolved_neighbours(
-        &self,
-        interfaces: &BTreeSet<u32>,
-    ) -> Result<Vec<(u32, IpAddr, Mac)>> {
-        let is_candidate = |entry: &neighbour::NeighbourEntry| {
-            let (interface, ip) = entry.ifindex_and_ip;
-            let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-            interfaces.contains(&interface)
-                && entry.resolution == NeighbourResolution::Resolved
-                && !is_link_local
-        };
-        let mut neighbours: Vec<_> = self
-            .dump_neighbours(is_candidate)
-            .await?
-            .into_iter()
-            .filter_map(|entry| {
-                Some((
-                    entry.ifindex_and_ip.0,
-                    entry.ifindex_and_ip.1,
-                    Mac(entry.mac?),
-                ))
-            })
-            .filter(|(_, ip, mac)| mac.is_unicast() && !ip.is_multicast())
-            .collect();
-        neighbours.sort();
-        Ok(neighbours)
     }
 
     /// Sets the MAC address of a neighbour as if the neighbour had just answered. The entry ages
@@ -458,19 +425,6 @@ impl NetlinkClient {
     pub async fn invalidate_neighbour(&self, interface: u32, ip: IpAddr) -> Result<()> {
         self.update_neighbour((interface, ip), neighbour::with_nud_failed_state)
             .await
-    }
-
-    /// Returns the entries of the kernel's neighbour table that satisfy `predicate`.
-    async fn dump_neighbours(
-        &self,
-        predicate: impl Fn(&neighbour::NeighbourEntry) -> bool,
-    ) -> Result<Vec<neighbour::NeighbourEntry>> {
-        let messages = self
-            .connection
-            .dump("neighbours", |handle| handle.neighbours().get().execute())
-            .await?;
-        let entries = messages.iter().filter_map(neighbour::parse_entry);
-        Ok(entries.filter(predicate).collect())
     }
 
     /// Creates or replaces a neighbour entry, with the state and flags that `change` sets.

@@ -1,12 +1,14 @@
-//! Parses entries of the kernel's neighbour table, and builds requests to update them.
+//! Reads the kernel's neighbour table, and builds requests to update them.
 
-use std::{io, net::IpAddr};
+use std::{collections::BTreeSet, io, net::IpAddr, ops::ControlFlow};
 
 use lb_model::Mac;
 use nix::libc::{ENODEV, ENOENT};
 use rtnetlink::{
     NeighbourAddRequest,
-    packet_core::{NLM_F_ACK, NLM_F_REPLACE, NLM_F_REQUEST},
+    packet_core::{
+        NLM_F_ACK, NLM_F_DUMP, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    },
     packet_route::{
         AddressFamily, RouteNetlinkMessage,
         neighbour::{
@@ -14,10 +16,10 @@ use rtnetlink::{
             NeighbourMessage, NeighbourState,
         },
     },
-    sys::protocols::NETLINK_ROUTE,
+    sys::{Socket, protocols::NETLINK_ROUTE},
 };
 
-use super::blocking_request::send_blocking_request;
+use super::blocking_request::{for_each_answer, send_blocking_request};
 
 /// The state of address resolution for a neighbour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +44,7 @@ pub(super) struct NeighbourEntry {
 }
 
 /// Parses a neighbour message. Returns `None` if it has no IP address.
-pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
+fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> {
     let header = &message.header;
     let known = match header.state {
         NeighbourState::Failed => NeighbourResolution::Failed,
@@ -72,6 +74,51 @@ pub(super) fn parse_entry(message: &NeighbourMessage) -> Option<NeighbourEntry> 
         is_managed_or_static: managed || is_static,
         mac: link,
     })
+}
+
+/// Returns the entries of the kernel's neighbour table that satisfy `predicate`. It blocks, because a quiet host reads
+/// the table in every tick, and an asynchronous request would wake two more threads.
+pub(super) fn dump_entries(
+    predicate: impl Fn(&NeighbourEntry) -> bool,
+) -> io::Result<Vec<NeighbourEntry>> {
+    let request = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
+    let (socket, mut entries) = (Socket::new(NETLINK_ROUTE)?, Vec::new());
+    for_each_answer(&socket, NLM_F_REQUEST | NLM_F_DUMP, request, |answer| {
+        // The library cannot decode every kind of entry, and one of those must not hide the others.
+        let payload =
+            NetlinkMessage::deserialize(answer.into_inner()).map(|message| message.payload);
+        if let Ok(NetlinkPayload::InnerMessage(RouteNetlinkMessage::NewNeighbour(message))) =
+            payload
+        {
+            entries.extend(parse_entry(&message).filter(&predicate));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(entries)
+}
+
+/// Returns the resolved unicast neighbours on these interfaces, as (interface index, IP address, MAC address). IPv6
+/// link-local addresses are skipped.
+///
+/// # Errors
+///
+/// Fails if the kernel rejects the request.
+pub fn list_resolved_neighbours(interfaces: &BTreeSet<u32>) -> io::Result<Vec<(u32, IpAddr, Mac)>> {
+    let entries = dump_entries(|entry| {
+        let (interface, ip) = entry.ifindex_and_ip;
+        let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+        interfaces.contains(&interface)
+            && entry.resolution == NeighbourResolution::Resolved
+            && !is_link_local
+    })?;
+    let with_macs = entries.into_iter().filter_map(|entry| {
+        let (interface, ip) = entry.ifindex_and_ip;
+        Some((interface, ip, Mac(entry.mac?)))
+    });
+    let mut neighbours =
+        Vec::from_iter(with_macs.filter(|(_, ip, mac)| mac.is_unicast() && !ip.is_multicast()));
+    neighbours.sort();
+    Ok(neighbours)
 }
 
 /// Makes the kernel act as if it had sent a packet to a neighbour, given as interface index and address. It

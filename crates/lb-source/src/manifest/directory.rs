@@ -130,10 +130,15 @@ impl ManifestDirectory {
 
     /// Returns a closure that lists the manifest files and calls `stat` on each, as input for
     /// [`Self::find_changes`]. The closure blocks on file I/O, and may run concurrently with reloads.
-    pub(crate) fn build_directory_listing_task(&self) -> impl FnOnce() -> DirectoryListing + use<> {
+    pub(crate) fn build_directory_listing_task(&self) -> impl Fn() -> DirectoryListing + use<> {
         let (path, only) = (self.path.clone(), self.only_file_to_read.clone());
         // The reload reports why the directory cannot be listed.
         move || DirectoryListing::read(&path, only.as_deref()).unwrap_or_default()
+    }
+
+    /// Returns whether the `stat` data of every file can be trusted to show its next change.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.files_to_check_again.is_empty()
     }
 
     /// Returns the files whose `stat` data in `polled` differs from the last scan. Returns `None` if

@@ -42,8 +42,7 @@ pub(crate) async fn preview_firewall(desired: &DesiredState) -> anyhow::Result<F
         );
     }
     let tracer = &mut FilterTracer::open(generation.is_ok(), &read_legacy_tables()?)?;
-    let netlink = NetlinkClient::open()?;
-    let snapshot = netlink.snapshot().await?;
+    let snapshot = NetlinkClient::open()?.snapshot().await?;
     let facts = NodeFacts {
         host_addresses: snapshot.host_addresses(),
         client_facing_addresses: snapshot.global_addresses(&[]),
@@ -59,7 +58,7 @@ pub(crate) async fn preview_firewall(desired: &DesiredState) -> anyhow::Result<F
         ..FirewallPreview::default()
     };
     let networks = list_container_networks(&snapshot);
-    let containers = list_containers(&networks, &snapshot, &netlink).await?;
+    let containers = list_containers(&networks, &snapshot)?;
     let lans = Vec::from_iter(
         entrances
             .into_iter()
@@ -131,10 +130,9 @@ fn list_container_networks(snapshot: &NetworkSnapshot) -> BTreeSet<u32> {
 
 /// Returns each subnet of the `networks`, and then the containers that the host knows as neighbours, since a rule may admit
 /// only some of them.
-async fn list_containers(
+fn list_containers(
     networks: &BTreeSet<u32>,
     snapshot: &NetworkSnapshot,
-    netlink: &NetlinkClient,
 ) -> anyhow::Result<Vec<Container>> {
     let subnets = networks.iter().flat_map(|&ifindex| {
         let subnets = snapshot.subnets(ifindex);
@@ -145,7 +143,7 @@ async fn list_containers(
         })
     });
     let mut containers = Vec::from_iter(subnets);
-    for (ifindex, ip, _) in netlink.resolved_neighbours(networks).await? {
+    for (ifindex, ip, _) in lb_linux::net::list_resolved_neighbours(networks)? {
         let subnet = snapshot
             .subnets(ifindex)
             .find(|subnet| subnet.contains(&ip));
