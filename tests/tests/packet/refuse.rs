@@ -76,6 +76,16 @@ pub(crate) fn register_tests() {
             }
         },
     );
+    case("the checksum of an ICMP error covers a quote of any length").register(|| {
+        for (family, longest) in FAMILIES.iter().zip([520, 1184]) {
+            let mut node = family.round_robin_node(&[]);
+            for length in (0..=64).chain(longest - 40..=longest + 1) {
+                let query = udp(&family.client_addr(0), family.vip, &vec![0xfe; length]);
+                let response = query.icmp_error_response(IcmpError::PortUnreachable);
+                node.assert_output(first_hook(), &query, RefusedUnreachable, &response);
+            }
+        }
+    });
     case("traffic policy Local: new flows are dropped, not refused, if only remote pods exist")
         .register(|| {
             for family in FAMILIES {
