@@ -6,7 +6,7 @@ use std::{
     path::PathBuf,
     sync::atomic::{AtomicU32, Ordering},
     thread::sleep,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use aya::maps::{Array, HashMap, Map, MapData};
@@ -94,8 +94,12 @@ fn check_removed_affinity() {
         let map: HashMap<_, ServiceClient, SessionAffinityEntry> = map.try_into().unwrap();
         map.keys().next()?.ok()
     };
-    let wait_for_copy = || find_copied_affinity().ok_or("the affinity is not copied");
-    naru_lab::retry_until_ok(Duration::from_secs(120), wait_for_copy).unwrap();
+    // The build for arm64 guests has no lab, and thus none of its waits.
+    let deadline = Instant::now() + Duration::from_secs(120);
+    while find_copied_affinity().is_none() {
+        assert!(Instant::now() < deadline, "the affinity is not copied");
+        sleep(Duration::from_millis(5));
+    }
     node.set_services(&build_services(SUCCESSOR));
     while node.datapath.is_resizing_maps() {
         sleep(node.datapath.resize_maps_if_needed());
