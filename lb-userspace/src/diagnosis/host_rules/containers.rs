@@ -45,7 +45,7 @@ pub(super) struct Refusal {
 pub(super) struct RefusedContainers(BTreeMap<(u32, IpAddr, Frontend), Instant>);
 
 impl RefusedContainers {
-    pub(super) fn record(&mut self, sample: Option<RefusedContainer>, now: Instant) {
+    pub(super) fn record_sample(&mut self, sample: Option<RefusedContainer>, now: Instant) {
         self.0
             .retain(|_, refused_at| now < *refused_at + REPORTING_TIME);
         if let Some(RefusedContainer { ifindex, tuple }) = sample
@@ -62,7 +62,7 @@ impl RefusedContainers {
         }
     }
 
-    pub(super) fn list(&self, firewall: &FirewallQuestions, now: Instant) -> Vec<Refusal> {
+    pub(super) fn list_refusals(&self, firewall: &FirewallQuestions, now: Instant) -> Vec<Refusal> {
         let refusals = self
             .0
             .iter()

@@ -98,7 +98,8 @@ impl HostRules {
     }
 
     pub(crate) fn record_refused_container(&mut self, sample: Option<RefusedContainer>) {
-        self.refused_containers.record(sample, Instant::now());
+        self.refused_containers
+            .record_sample(sample, Instant::now());
     }
 
     pub(crate) fn start_checks(
@@ -123,7 +124,9 @@ impl HostRules {
         }
         let interval = FRONTEND_CHECK_INTERVAL.max(applied.scale_interval_to_services());
         self.frontend_job.start_if_due(interval, || {
-            let refusals = self.refused_containers.list(firewall, Instant::now());
+            let refusals = self
+                .refused_containers
+                .list_refusals(firewall, Instant::now());
             FrontendCheck::collect_inputs(options, links, applied, firewall, refusals)
         });
     }

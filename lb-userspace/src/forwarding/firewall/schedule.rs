@@ -18,7 +18,7 @@ pub(super) struct ReviewSchedule {
     changed: Changed,
 }
 
-/// What may have changed since the start of the last review.
+/// The reason for the next review of the firewall: none, new frontends or interfaces, or new netfilter rules.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Changed {
     #[default]

@@ -35,7 +35,7 @@ pub(super) type SetContents = (Option<Sources>, bool);
 
 impl Conditions {
     /// Splits a rule for the packets to `destination`. Its address or its port may be unspecified, and then stands for all.
-    pub(super) fn split(
+    pub(super) fn split_rule(
         mut expressions: &[Expression],
         destination: SocketAddr,
         mut read_set: impl FnMut(&str) -> SetContents,
@@ -70,10 +70,15 @@ impl Conditions {
                 if loads_part_of_source(expression, start..start + address_len) {
                     split.selection = split.selection.max(Selection::Listed);
                 }
-                split.others.push(generalise(expression, destination));
+                split
+                    .others
+                    .push(mask_destination_test(expression, destination));
                 continue;
             };
-            let rest = test.rest.iter().map(|rest| generalise(rest, destination));
+            let rest = test
+                .rest
+                .iter()
+                .map(|rest| mask_destination_test(rest, destination));
             split.others.extend(rest);
             let sources = test.sources.map(|sources| match test.is_inverted {
                 true => &everybody() - &sources,
@@ -238,7 +243,7 @@ fn loads_part_of_source(expression: &Expression, source: std::ops::Range<usize>)
 }
 
 /// Replaces an expression whose result differs between the packets to `destination` by one that is not understood.
-fn generalise(expression: &Expression, destination: SocketAddr) -> Expression {
+fn mask_destination_test(expression: &Expression, destination: SocketAddr) -> Expression {
     const UNKNOWN_LOAD: Expression = Expression::LoadMeta { key: u32::MAX };
     const ALL_PORTS: [u8; 4] = [0, 0, 0xff, 0xff];
     let (protocol, address) = if destination.is_ipv6() {

@@ -93,7 +93,7 @@ pub(super) struct PacketView<'a> {
     pub(super) is_tracked: bool,
 }
 
-/// What is known of a packet's mark. The unknown bits are clear in its value.
+/// A packet's fwmark, without the bits that an earlier rule may have set. Those are clear in `value`.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Mark {
     pub(super) value: u32,

@@ -287,7 +287,7 @@ impl FilterTracer {
             });
             return (Conditions::default(), Share::Unknown, verdict);
         };
-        let conditions = Conditions::split(expressions, view.destination, |set| {
+        let conditions = Conditions::split_rule(expressions, view.destination, |set| {
             match walk.itinerary.follows_sources {
                 true => self.read_address_set(chain, set),
                 false => (None, false),
