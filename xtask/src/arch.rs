@@ -6,6 +6,13 @@ use anyhow::Result;
 
 use crate::host;
 
+/// Makes the program smaller: equal functions are folded, and the relocations that each start reads are packed.
+const LINKER_FLAGS: [&str; 3] = [
+    "-Clinker=rust-lld",
+    "-Clink-arg=--icf=all",
+    "-Clink-arg=-zpack-relative-relocs",
+];
+
 /// A CPU architecture, under the name that Debian and container images use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub(crate) enum Arch {
@@ -81,8 +88,9 @@ impl Arch {
         if !naru.exists() {
             host::announce_build(&format!("the optimised program for {}", self.name()), 30);
         }
-        let mut build = self.cargo_command("build");
-        build.args(["--release", "--locked", "-p", "naru"]);
+        let mut build = self.cargo_command("rustc");
+        build.args(["--release", "--locked", "-p", "naru", "--bin", "naru", "--"]);
+        build.args(LINKER_FLAGS);
         host::run_command(build.env("NARU_IMAGE_REPOSITORY", image_repository))?;
         Ok(naru)
     }
