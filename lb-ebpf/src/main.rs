@@ -5,7 +5,7 @@
 //! into an XDP or TC action.
 #![no_std]
 #![no_main]
-#![feature(asm_experimental_arch, core_intrinsics)]
+#![feature(asm_experimental_arch, core_intrinsics, macro_metavar_expr_concat)]
 #![allow(internal_features)]
 
 mod conntrack;
@@ -22,7 +22,7 @@ mod support;
 
 use aya_ebpf::{
     EbpfContext,
-    bindings::{__sk_buff, xdp_md},
+    bindings::__sk_buff,
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
@@ -43,6 +43,7 @@ use crate::{
         bridge::{self, IngressHandling},
         classify, emit, fast_path, internal_path, kernel_arp, open_question, slow_path,
         stage::{self, SlowPathEntry, wrap_skb},
+        stage_call::define_stage,
         vlan,
     },
     respond::{arp_ndp, probe},
@@ -56,28 +57,57 @@ fn naru_xdp(ctx: XdpContext) -> u32 {
     let permit = unsafe { WritePermit::new_unchecked() };
 
     let raw = ctx.as_ptr();
+    let frame = XdpFrame::new(ctx);
     let mut outcome = stage::try_fast_path(permit, Hook::Xdp, raw);
     if outcome == Err(SlowPathEntry::Parse) {
         if vlan::should_pass_to_vlan_device_at_xdp(permit, raw.cast()) {
             return XdpFrame::PASS as u32;
         }
-        if stage::decap(XdpFrame::new(ctx).context()).is_ok() {
+        if stage::decap(frame.context()).is_ok() {
             outcome = stage::try_fast_path(permit, Hook::Xdp, raw);
         }
     }
     match outcome {
         Ok(action) => action as u32,
-        Err(entry) => naru_xdp_slow_path(raw.cast(), entry as u32) as u32,
+        Err(entry) => call_ingress_slow_path(&frame, entry) as u32,
     }
 }
 
-/// Runs the slow path of XDP from `entry`, the discriminant of a [`SlowPathEntry`]. It is a separate
-/// function so that its stack usage does not add to that of the fast path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_xdp_slow_path(raw: *mut xdp_md, entry: u32) -> i32 {
-    let frame = &mut XdpFrame::new(XdpContext::new(raw));
-    run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
+/// Runs the slow path of XDP or TC ingress from `entry`, and returns the action. If its program is missing, a packet that
+/// the fast path has matched to a frontend is dropped, and any other passes.
+#[inline(always)]
+fn call_ingress_slow_path<F: Frame>(frame: &F, entry: SlowPathEntry) -> i32 {
+    const MISSING: u32 = 0xff;
+
+    #[inline(always)]
+    fn run<F: Frame>(frame: &mut F) -> u32 {
+        let Ok(Workspace { scratch, .. }) = Workspace::for_packet(frame.context()) else {
+            return MISSING;
+        };
+        run_slow_path(frame, SlowPathEntry::from_discriminant(scratch.stage_argument)) as u32
+    }
+
+    let at_xdp = define_stage!(
+        program(MISSING) xdp naru_xdp_slow_path,
+        |raw| run(&mut XdpFrame::new(XdpContext::new(raw)))
+    );
+    let at_tc = define_stage!(
+        program(MISSING) tc naru_tc_slow_path_ingress,
+        |raw| run(&mut TcFrame::<false>::from_ethernet(wrap_skb(raw)))
+    );
+    let ctx = frame.context();
+    if let Ok(Workspace { scratch, .. }) = Workspace::for_packet(ctx) {
+        scratch.stage_argument = entry as u32;
+    }
+    let action = match F::HOOK {
+        Hook::Xdp => at_xdp(ctx.raw.cast()),
+        Hook::TcIngress | Hook::TcEgress => at_tc(ctx.raw.cast()),
+    };
+    match (action, entry) {
+        (MISSING, SlowPathEntry::Parse) => F::PASS,
+        (MISSING, SlowPathEntry::LookupFlow) => F::DROP,
+        _ => action as i32,
+    }
 }
 
 /// TC ingress entry point on Ethernet interfaces and on the ports of bridges. Without native XDP, it
@@ -157,7 +187,7 @@ fn run_dry(frame: &mut TcFrame<false>) -> i32 {
         frame.mark_as_addressed_to_host();
     }
     let _ = stage::decap(frame.context());
-    naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32)
+    call_ingress_slow_path(frame, SlowPathEntry::Parse)
 }
 
 #[inline(always)]
@@ -179,7 +209,7 @@ fn run_tc_ingress(permit: WritePermit, frame: &mut TcFrame<false>) -> i32 {
     }
     match outcome {
         Ok(action) => action,
-        Err(entry) => naru_tc_slow_path_ingress(raw.cast(), entry as u32),
+        Err(entry) => call_ingress_slow_path(frame, entry),
     }
 }
 
@@ -192,15 +222,6 @@ global_function_with_permit!(
     }
 );
 
-/// Runs the slow path of TC ingress from `entry`, the discriminant of a [`SlowPathEntry`]. It is a
-/// separate function so that its stack usage does not add to that of the fast path.
-#[unsafe(no_mangle)]
-#[inline(never)]
-extern "C" fn naru_tc_slow_path_ingress(raw: *mut __sk_buff, entry: u32) -> i32 {
-    let frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(raw));
-    run_slow_path(frame, SlowPathEntry::from_discriminant(entry))
-}
-
 /// TC ingress entry point on L3 interfaces (no link header, such as WireGuard or PPP). Handles all
 /// incoming packets, because XDP is not attached there.
 #[classifier]
@@ -212,7 +233,7 @@ fn naru_tc_ingress_ip(ctx: TcContext) -> i32 {
     }
     let frame = TcFrame::<false>::from_l3_device(ctx);
     let _ = stage::decap(frame.context());
-    match naru_tc_slow_path_ingress(frame.context().raw.cast(), SlowPathEntry::Parse as u32) {
+    match call_ingress_slow_path(&frame, SlowPathEntry::Parse) {
         TcFrame::<false>::PASS if open_question::is_question(frame.context()) => {
             open_question::pass_question(frame.context())
         }
@@ -288,7 +309,7 @@ fn naru_tc_egress(ctx: TcContext) -> i32 {
     }
     let action = match stage::try_fast_tc_egress(permit, frame.context()) {
         Some(action) => action,
-        None => match naru_tc_slow_path_egress(permit, frame.context().raw.cast()) {
+        None => match call_egress_slow_path(permit, frame) {
             TcFrame::<true>::PASS => match stage::track_host_flow(permit, frame.context()) {
                 TcFrame::<true>::PASS => stage::reroute_by_source(permit, frame.context()),
                 action => action,
@@ -312,18 +333,24 @@ fn mark_to_skip_host_flow_tracking(frame: &TcFrame<true>) {
     }
 }
 
-global_function_with_permit!(
-    /// Runs the slow path of TC egress. It is a separate function so that its stack usage does not add
-    /// to that of the fast path.
-    fn naru_tc_slow_path_egress(permit: WritePermit, raw: *mut __sk_buff) -> i32 {
-        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
-        frame.pull_headers();
-        if let Some(action) = probe::record_hook_probe(permit, frame) {
-            return action;
+/// Runs the slow path of TC egress, and returns the action. If its program is missing, the packet passes.
+#[inline(always)]
+fn call_egress_slow_path(_: WritePermit, frame: &TcFrame<true>) -> i32 {
+    let call = define_stage!(
+        program(TcFrame::<true>::PASS as u32) tc naru_tc_slow_path_egress,
+        |raw| {
+            // SAFETY: the only caller has a permit.
+            let permit = unsafe { WritePermit::new_unchecked() };
+            let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
+            frame.pull_headers();
+            if let Some(action) = probe::record_hook_probe(permit, frame) {
+                return action as u32;
+            }
+            run_slow_path(frame, SlowPathEntry::Parse) as u32
         }
-        run_slow_path(frame, SlowPathEntry::Parse)
-    }
-);
+    );
+    call(frame.context().raw.cast()) as i32
+}
 
 /// TC ingress entry point on the host side of a pod's veth pair, and on the veth pair that translates
 /// the node's own traffic. Lets the pod's replies bypass the host stack, and applies NAT to packets

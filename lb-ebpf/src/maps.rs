@@ -6,7 +6,7 @@
 
 use aya_ebpf::{
     Global,
-    btf_maps::{Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf},
+    btf_maps::{Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf},
     macros::btf_map,
 };
 use lb_common::{
@@ -34,6 +34,7 @@ use lb_common::{
     internal::MAX_NODE_ADDRESSES,
     neighbour::{self, NeighbourReport},
     port_range::PortRanges,
+    stage,
     stats::{CounterId, PerCpuCounterEntryOwner},
     syn_flood::{DROPPED_SYN_BUCKETS, DroppedSyns},
 };
@@ -220,6 +221,10 @@ guarded_maps! {
     AGENT_BLOCK: Array<AgentBlock, 1, MMAPABLE>;
     /// The fingerprints of the SYNs that the flood defence has dropped most recently.
     DROPPED_SYNS: Array<DroppedSyns, DROPPED_SYN_BUCKETS>;
+    /// The programs of the stages at XDP, by their position in [`stage::PROGRAMS`].
+    XDP_STAGES: ProgramArray<{ stage::PROGRAMS.len() }>;
+    /// The programs of the stages at TC, by their position in [`stage::PROGRAMS`].
+    TC_STAGES: ProgramArray<{ stage::PROGRAMS.len() }>;
 }
 
 /// 1 if the fast path is enabled. It is off when every packet is logged.

@@ -4,10 +4,10 @@
 //! cast of such a pointer. `cast_mut` marks the few writes that a dry run does make: to its workspace, its trace and the
 //! cache of the clock, and the atomic addition of 0.
 
-use core::borrow::Borrow;
+use core::{borrow::Borrow, ffi::c_void};
 
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, RingBuf, lpm_trie::Key,
+    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf, lpm_trie::Key,
 };
 
 /// The proof that the current program run is not a dry run. It has no size, so passing it costs no register.
@@ -146,6 +146,20 @@ impl<K, V, const N: usize> Guarded<LpmTrie<K, V, N>> {
     #[inline(always)]
     pub fn get(&self, key: &Key<K>) -> Option<&'static V> {
         self.0.get(key)
+    }
+}
+
+impl<const N: usize> Guarded<ProgramArray<N>> {
+    /// Replaces the calling function with the program at `index`. Returns only if there is none.
+    ///
+    /// # Safety
+    ///
+    /// `ctx` must be the context of the running program.
+    #[inline(always)]
+    pub unsafe fn tail_call(&self, ctx: *mut c_void, index: u32) {
+        let table = core::ptr::from_ref(self.0).cast_mut().cast();
+        // SAFETY: the caller guarantees the context.
+        unsafe { aya_ebpf::helpers::generated::bpf_tail_call(ctx, table, index) };
     }
 }
 

@@ -51,6 +51,7 @@ pub mod service;
 pub mod setting;
 pub mod slot;
 pub mod socket;
+pub mod stage;
 pub mod stats;
 pub mod syn_flood;
 pub mod time_wait;

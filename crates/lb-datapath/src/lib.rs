@@ -29,6 +29,7 @@ mod services;
 mod stats;
 mod tether;
 mod upgrade;
+mod verify;
 
 pub use self::{
     attach::{

@@ -2,23 +2,20 @@
 
 use std::{
     os::{fd::AsRawFd, unix::net::UnixDatagram},
-    panic::resume_unwind,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
-    thread,
 };
 
 use aya::{
     Ebpf, EbpfLoader,
     maps::MapInfo,
-    programs::{Program, ProgramError, Xdp},
+    programs::{Program, ProgramError},
 };
 use lb_common::config;
 use lb_model::format_error_chain;
 
 use super::{
     error::{DatapathError, Result},
-    kernel::{btf, features, syscall::repeat_interrupted_call},
+    kernel::{btf, features},
     maps::{capacity::MapCapacities, dirs, flow_tables::FLOW_TABLES, spec::MapSpec, table},
     options::{Options, RemovedBackendPolicy},
 };
@@ -40,15 +37,6 @@ pub(super) const TC_TO_POD: &str = "naru_tc_to_pod";
 pub(super) const XDP: &str = "naru_xdp";
 /// Name of the `sk_lookup` program.
 pub(super) const SK_LOOKUP_PROGRAM: &str = "naru_steer";
-
-/// Returns the XDP program, loading it into the kernel on first use.
-pub(super) fn load_xdp_program(ebpf: &mut Ebpf) -> Result<&mut Xdp> {
-    let xdp: &mut Xdp = find_program(ebpf, XDP)?;
-    if xdp.fd().is_err() {
-        repeat_interrupted_call(|| xdp.load()).map_err(load_error(XDP))?;
-    }
-    Ok(xdp)
-}
 
 pub(super) fn find_program<'a, T>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut T>
 where
@@ -194,49 +182,6 @@ pub(super) fn load_object(
     }
     drop(names);
     Ok(ebpf)
-}
-
-/// Verifies the programs `names` in that order, on several threads. Verification takes most of the time of a
-/// start.
-pub(super) fn load_programs(
-    ebpf: &mut Ebpf,
-    names: &[impl AsRef<str>],
-    max_threads: usize,
-) -> Result<()> {
-    let position = |name: &str| names.iter().position(|wanted| wanted.as_ref() == name);
-    let programs = ebpf.programs_mut();
-    let mut programs: Vec<_> = programs
-        .filter(|(name, _)| position(name).is_some())
-        .collect();
-    programs.sort_by_key(|(name, _)| position(name));
-    let queue = Mutex::new(programs.into_iter());
-    let take_next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let threads = max_threads.min(thread::available_parallelism().map_or(1, usize::from));
-    let load_queued = || {
-        std::iter::from_fn(take_next).try_for_each(|(name, program)| load_program(name, program))
-    };
-    thread::scope(|scope| {
-        let others = (1..threads).map(|_| scope.spawn(load_queued));
-        let others: Vec<_> = others.collect();
-        others.into_iter().fold(load_queued(), |result, other| {
-            result.and(other.join().unwrap_or_else(|panic| resume_unwind(panic)))
-        })
-    })
-}
-
-/// Loads an XDP, TC or cgroup program into the kernel, unless it is there already.
-pub(super) fn load_program(name: &str, program: &mut Program) -> Result<()> {
-    if program.fd().is_ok() {
-        return Ok(());
-    }
-    let loaded = repeat_interrupted_call(|| match program {
-        Program::Xdp(program) => program.load(),
-        Program::SchedClassifier(program) => program.load(),
-        Program::CgroupSockAddr(program) => program.load(),
-        Program::SockOps(program) => program.load(),
-        _ => Err(ProgramError::UnexpectedProgramType),
-    });
-    loaded.map_err(load_error(name))
 }
 
 /// Checks that each map below `pin_dir` has the key size, value size and capacity that `object`

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use aya::{Ebpf, programs::sk_lookup::SkLookupLink};
+use aya::{Ebpf, programs::{Program, sk_lookup::SkLookupLink}};
 use lb_model::format_error_chain;
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
     heap,
     load::{
         TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP, check_pinned_maps, decompress_object,
-        load_object, load_programs,
+        load_object,
     },
     maps::{
         capacity::MapCapacities,
@@ -28,11 +28,12 @@ use super::{
     },
     options::{Options, PreloadedPrograms},
     pin_dir::{LINKS_DIR, PinDirLock, create_private_dir, lock_pin_dir, remove_pin_if_present},
-    resize::ResizeState,
+    resize::{ResizeState, old_stages::unpin_unused_tables},
     services::apply::CachedMapState,
     stats::traffic::TrafficSamples,
     tether,
     upgrade::refuse_too_old_maps,
+    verify::{list_unloaded_programs, load_program, load_programs},
 };
 
 /// The loaded BPF programs and their maps. Its own methods are those that may replace both, because a map grows, and
@@ -147,6 +148,8 @@ impl Datapath {
         }
         let mut ebpf = loaded?;
         tether::make_programs_stop_on_node_reset(&mut ebpf, pin_dir)?;
+        // Agents that fail again and again before their first tick would each leave their stages behind.
+        unpin_unused_tables(pin_dir, &ebpf)?;
         // The verifier needs its memory next.
         heap::trim_heap();
         // The programs for layer 3 are loaded later, when an interface needs them.
@@ -159,7 +162,8 @@ impl Datapath {
             programs.extend(SOCKET_PROGRAMS.map(|(name, _)| name));
         }
         if options.preloaded_programs != PreloadedPrograms::None {
-            load_programs(&mut ebpf, &programs, options.max_loader_threads)?;
+            let programs = list_unloaded_programs(&ebpf, &programs);
+            load_programs(&mut ebpf, pin_dir, &programs, options.max_loader_threads)?;
         }
         let maps = MapSet::open(options.simulated_start_time.is_some(), find_pin)?;
         if let Some(time) = options.simulated_start_time {
@@ -249,6 +253,14 @@ impl Datapath {
 }
 
 impl Links {
+    /// Returns the program `name`, which it loads on first use.
+    pub(super) fn load_program<'a, T>(&'a mut self, name: &str) -> Result<&'a mut T>
+    where
+        &'a mut T: TryFrom<&'a mut Program>,
+    {
+        load_program(&mut self.ebpf, &self.options.pin_dir, name)
+    }
+
     /// Returns the reader of the packet log, or `None` if packet logging is off. The caller must
     /// drain it to keep its buffer from filling.
     pub fn packet_log(&mut self) -> Result<Option<aya_log::EbpfLogger<&'static dyn log::Log>>> {

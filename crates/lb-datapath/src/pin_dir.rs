@@ -1,7 +1,7 @@
 //! The pin directory, in which the programs and maps outlive the agent.
 //!
-//! Links are pinned in `links/`, XDP dispatchers and the relays of a resize in `v0/`, and maps in the other directories that are
-//! named `v<number>`.
+//! Links are pinned in `links/`, XDP dispatchers, relays and the tables of stages in `v0/`, and maps in the other
+//! directories that are named `v<number>`.
 
 use std::{
     fs::{self, DirBuilder},
@@ -17,6 +17,9 @@ use super::error::{DatapathError, Result};
 /// Name of the subdirectory of the pin directory that holds the pinned links. It has no ABI
 /// version, because an upgrade reuses the links for the new programs.
 pub(super) const LINKS_DIR: &str = "links";
+/// Name of the subdirectory of the pin directory that holds the XDP dispatchers, and the other tables of programs that a
+/// hook may need. No maps have ABI version 0.
+pub(super) const DISPATCHERS_DIR: &str = "v0";
 
 /// Exclusive lock on a pin directory. It is held for as long as the maps are written, because two
 /// agents would overwrite each other's changes.

@@ -7,10 +7,10 @@ use std::{
 
 use crate::{
     Datapath,
-    attach::dispatcher::DISPATCHERS_DIR,
+    
     error::{DatapathError, Result},
     maps::dirs::{self, maps_dir},
-    pin_dir::{is_maps_dir, remove_tree},
+    pin_dir::{DISPATCHERS_DIR, is_maps_dir, remove_tree},
 };
 
 /// The pin by which the maps of older versions are recognized. [`lb_model::OLDEST_SUPPORTED_VERSION`] removes it.

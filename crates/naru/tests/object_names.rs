@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
+use lb_common::stage;
 use object::{Object, ObjectSection, ObjectSymbol, SymbolKind};
 
-/// Returns the names of the entry programs. They are in sections named after their hooks, and the stage
-/// functions are in `.text`.
+/// Returns the names of the entry programs. They are in sections named after their hooks, as the
+/// programs of stages are. Functions are in `.text`.
 fn list_entry_programs() -> BTreeSet<&'static str> {
     let elf = object::File::parse(lb_object::OBJECT).expect("the object is an ELF file");
     let symbols = elf.symbols();
@@ -15,7 +16,7 @@ fn list_entry_programs() -> BTreeSet<&'static str> {
         let section = elf.section_by_index(symbol.section_index()?).ok()?;
         (!section.name().ok()?.starts_with(".text")).then_some(symbol.name().ok()?)
     });
-    names.collect()
+    names.filter(|name| stage::PROGRAMS.iter().all(|(stage, _)| stage != name)).collect()
 }
 
 #[test]

@@ -28,7 +28,8 @@ use crate::{
         open_question,
         pod_fast_path::{self, PodFastPathOutcome},
         slow_path,
-        stage::{self, decode_outcome, encode_outcome, mark_as_used, wrap_skb},
+        stage::{self, decode_outcome, encode_outcome, wrap_skb},
+        stage_call::define_stage,
     },
     support::{
         counters,
@@ -40,60 +41,62 @@ use crate::{
 type VethFrame = TcFrame<false>;
 const HOOK: Hook = VethFrame::HOOK;
 
-/// Defines a stage that runs only at TC: a global BPF function and its inline wrapper. See
-/// [`stage`] for the reason.
+/// Defines a stage that runs only at TC, and its inline wrapper. It is a `function` or a `program`, as in [`stage`].
 macro_rules! veth_stage {
-    ($name:ident = $function:ident, |$permit:ident, $frame:ident, $headers:ident, $scratch:ident| $body:expr) => {
+    ($name:ident = $kind:ident $(($missing:ident))? $symbol:ident,
+     |$permit:ident, $frame:ident, $headers:ident, $scratch:ident| $body:expr) => {
         #[inline(always)]
-        fn $name(permit: WritePermit, ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
-            decode_outcome($function(permit, ctx.raw.cast()))
-        }
-
-        global_function_with_permit! {
-            fn $function($permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-                let $frame = &mut VethFrame::from_ethernet(wrap_skb(mark_as_used(raw)));
-                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_hook($permit, HOOK) else {
-                    return encode_outcome(Err(Verdict::EmitFailed));
-                };
-                encode_outcome($body)
+        fn $name(_: WritePermit, ctx: Context<'_>) -> Result<PacketPlan, Verdict> {
+            #[inline(always)]
+            fn run($frame: &mut VethFrame) -> Result<PacketPlan, Verdict> {
+                // SAFETY: the only caller has a permit.
+                let $permit = unsafe { WritePermit::new_unchecked() };
+                let Workspace { headers: $headers, scratch: $scratch } = Workspace::for_hook($permit, HOOK)?;
+                $body
             }
+
+            let call = define_stage!(
+                $kind $((encode_outcome(Err(Verdict::$missing))))? tc $symbol,
+                |raw| encode_outcome(run(&mut VethFrame::from_ethernet(wrap_skb(raw))))
+            );
+            decode_outcome(call(ctx.raw.cast()))
         }
     };
 }
 
 veth_stage!(
-    lookup_request = naru_veth_lookup_request,
+    lookup_request = function naru_veth_lookup_request,
     |permit, _frame, headers, scratch| {
         lookup::lookup_flow_of_client_packet(permit, headers, scratch)
     }
 );
 veth_stage!(
-    resolve_requested_frontend = naru_veth_resolve_destination,
+    resolve_requested_frontend = function naru_veth_resolve_destination,
     |_permit, frame, headers, scratch| {
         lookup::resolve_requested_frontend(frame.context(), headers, scratch);
         Ok(SlowPathStep::MatchFrontend.into_intermediate_plan())
     }
 );
 veth_stage!(
-    lookup_reply = naru_veth_lookup_reply,
+    lookup_reply = function naru_veth_lookup_reply,
     |_permit, _frame, headers, scratch| lookup::lookup_reply_from_backend(headers, scratch)
 );
 veth_stage!(
-    lookup_quoted_flow = naru_veth_lookup_quoted_flow,
+    lookup_quoted_flow = program(NotOurs) naru_veth_lookup_quoted_flow,
     |_permit, _frame, headers, scratch| lookup::lookup_quoted_flow(headers, scratch)
 );
 veth_stage!(
-    lookup_reply_to_pod = naru_veth_lookup_reply_to_pod,
+    lookup_reply_to_pod = function naru_veth_lookup_reply_to_pod,
     |permit, frame, headers, scratch| {
         lookup::lookup_reply_to_pod(permit, frame.context(), headers, scratch)
     }
 );
 veth_stage!(
-    lookup_reply_to_other_pod = naru_veth_lookup_reply_to_other_pod,
+    lookup_reply_to_other_pod = function naru_veth_lookup_reply_to_other_pod,
     |_permit, _frame, headers, scratch| lookup::lookup_reply_to_other_pod(headers, scratch)
 );
 veth_stage!(
-    find_bypass = naru_veth_find_bypass,
+    find_bypass = function naru_veth_find_bypass,
     |_permit, frame, _headers, scratch| {
         bypass::find_path(frame.context(), scratch)
             .ok_or(Verdict::NotOurs)
@@ -101,7 +104,7 @@ veth_stage!(
     }
 );
 veth_stage!(
-    learn_bypass = naru_veth_learn_bypass,
+    learn_bypass = function naru_veth_learn_bypass,
     |permit, frame, _headers, _scratch| {
         bypass::learn_path(permit, frame.context())
             .ok_or(Verdict::NotOurs)
@@ -109,54 +112,54 @@ veth_stage!(
     }
 );
 veth_stage!(
-    match_frontend = naru_veth_match_frontend,
+    match_frontend = program(NotOurs) naru_veth_match_frontend,
     |permit, frame, headers, scratch| {
         new_flow::match_frontend(permit, frame.context(), headers, scratch)
     }
 );
 veth_stage!(
-    handle_non_service_packet = naru_veth_handle_direct_packet,
+    handle_non_service_packet = program(NotOurs) naru_veth_handle_direct_packet,
     |permit, _frame, headers, scratch| {
         new_flow::handle_non_service_packet(permit, headers, scratch)
     }
 );
 veth_stage!(
-    prepare_dnat_flow = naru_veth_prepare_dnat_flow,
+    prepare_dnat_flow = program(EmitFailed) naru_veth_prepare_dnat_flow,
     |_permit, frame, headers, scratch| {
         new_flow::prepare_dnat_flow(frame.context(), headers, scratch)
     }
 );
 veth_stage!(
-    prepare_snat_flow = naru_veth_prepare_snat_flow,
+    prepare_snat_flow = program(EmitFailed) naru_veth_prepare_snat_flow,
     |_permit, _frame, headers, scratch| new_flow::prepare_snat_flow(headers, scratch)
 );
 veth_stage!(
-    bridge_to_backend = naru_veth_bridge_to_backend,
+    bridge_to_backend = function naru_veth_bridge_to_backend,
     |permit, frame, headers, scratch| {
         delivery::set_dst_mac_if_backend_on_same_bridge(permit, frame, headers, scratch)
             .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
 );
 veth_stage!(
-    classify_loopback_packet = naru_veth_classify_loopback_packet,
+    classify_loopback_packet = function naru_veth_classify_loopback_packet,
     |_permit, frame, _headers, _scratch| loopback::classify_packet(frame.context())
 );
 veth_stage!(
-    match_reply_to_node_flow = naru_veth_match_reply_of_node,
+    match_reply_to_node_flow = function naru_veth_match_reply_of_node,
     |_permit, _frame, headers, scratch| loopback::match_reply_to_node_flow(headers, scratch)
 );
 veth_stage!(
-    match_packet_to_localhost = naru_veth_match_packet_to_localhost,
+    match_packet_to_localhost = function naru_veth_match_packet_to_localhost,
     |permit, frame, headers, scratch| {
         loopback::match_packet_to_localhost(permit, frame.context(), headers, scratch)
     }
 );
 veth_stage!(
-    match_packet_for_loopback = naru_veth_match_packet_for_loopback,
+    match_packet_for_loopback = function naru_veth_match_packet_for_loopback,
     |_permit, frame, _headers, _scratch| loopback::match_packet_for_loopback(frame.context())
 );
 veth_stage!(
-    plan_replacing_alias_in_icmp_error = naru_veth_prepare_error_from_frontend,
+    plan_replacing_alias_in_icmp_error = function naru_veth_prepare_error_from_frontend,
     |_permit, frame, headers, scratch| {
         loopback::plan_replacing_alias_in_icmp_error(frame.context(), headers, scratch)
     }

@@ -16,4 +16,5 @@ pub mod pod_fast_path;
 pub mod pod_ip_ingress;
 pub mod slow_path;
 pub mod stage;
+pub mod stage_call;
 pub mod vlan;

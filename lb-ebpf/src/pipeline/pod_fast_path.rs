@@ -25,7 +25,7 @@ use crate::{
         tc::TcFrame,
     },
     permit::{WritePermit, global_function_with_permit},
-    pipeline::stage::{mark_as_used, wrap_skb},
+    pipeline::{stage::wrap_skb, stage_call::mark_as_used},
     support::{
         addresses::{is_absent_from_address_bloom_filter, is_virtual_ip},
         workspace::Workspace,

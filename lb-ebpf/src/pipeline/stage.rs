@@ -1,4 +1,5 @@
-//! The pipeline stages as global BPF functions, which the verifier checks independently.
+//! The pipeline stages. Each is a global BPF function or [a program](super::stage_call), which the verifier checks
+//! independently.
 //!
 //! The verifier checks a global function once, however often it is called, and lets the caller
 //! continue from any possible return value. If the stages were inlined, the paths through one stage
@@ -32,7 +33,7 @@ use crate::{
         xdp::XdpFrame,
     },
     permit::{WritePermit, global_function_with_permit},
-    pipeline::{classify, fast_path, firewall, local_fast_path, pod_ip_ingress},
+    pipeline::{classify, fast_path, firewall, local_fast_path, pod_ip_ingress, stage_call::define_stage},
     respond::{arp_ndp, icmp, refuse},
     service::{new_flow, retry},
     support::{
@@ -99,16 +100,6 @@ fn decode_status(encoded: u32) -> Result<(), Verdict> {
     }
 }
 
-/// Makes the context pointer appear used. The compiler would otherwise omit the argument, but the
-/// verifier requires it.
-#[inline(always)]
-pub fn mark_as_used<T>(raw: *mut T) -> *mut T {
-    let mut raw = raw;
-    // SAFETY: the instruction copies a register onto itself.
-    unsafe { core::arch::asm!("{0} = {0}", inout(reg) raw, options(nostack)) };
-    raw
-}
-
 /// Wraps the context pointer that a global function has received.
 #[inline(always)]
 pub fn wrap_skb(raw: *mut __sk_buff) -> TcContext {
@@ -116,9 +107,12 @@ pub fn wrap_skb(raw: *mut __sk_buff) -> TcContext {
     TcContext::new(unsafe { NonNull::new_unchecked(raw) })
 }
 
-/// Defines a stage: one global BPF function for XDP, one for TC, and an inline wrapper that calls
-/// the right one. The body must use all of its extra arguments. A stage `with permit` takes a [`WritePermit`] from
-/// its caller, so no dry run reaches it.
+/// Defines a stage for XDP and for TC, and an inline wrapper that calls the right one. The body must use all of its
+/// extra arguments. A stage `with permit` takes a [`WritePermit`] from its caller, so no dry run reaches it.
+///
+/// Each hook has a `function`, or a `program` with the verdict for a packet that does not find it. That verdict drops
+/// only a packet that has matched a frontend or a flow. XDP has functions for the stages of an ordinary new flow,
+/// because tail calls would be a noticeable part of its time.
 macro_rules! stage {
     ($(#[$doc:meta])* $name:ident = $($rest:tt)*) => {
         stage! { $(#[$doc])* $name -> PacketPlan, encode_outcome, decode_outcome, $($rest)* }
@@ -127,39 +121,32 @@ macro_rules! stage {
     ($(#[$doc:meta])* $name:ident -> () = $($rest:tt)*) => {
         stage! { $(#[$doc])* $name -> (), encode_status, decode_status, $($rest)* }
     };
-    ($(#[$doc:meta])* $name:ident -> $output:ty, $encode:ident, $decode:ident, $xdp:ident, $tc:ident,
+    ($(#[$doc:meta])* $name:ident -> $output:ty, $encode:ident, $decode:ident,
+     $xdp_kind:ident $(($xdp_missing:ident))? $xdp:ident, $tc_kind:ident $(($tc_missing:ident))? $tc:ident,
      $(with $permit:ident,)? |$frame:ident, $headers:ident, $scratch:ident $(, $argument:ident)*| $body:expr) => {
         $(#[$doc])*
         #[inline(always)]
         pub fn $name($($permit: WritePermit,)? ctx: Context<'_> $(, $argument: u32)*) -> Result<$output, Verdict> {
-            #[unsafe(no_mangle)]
-            #[inline(never)]
-            extern "C" fn $xdp(raw: *mut xdp_md $(, $argument: u32)*) -> u32 {
+            #[inline(always)]
+            fn run<F: Frame>($frame: &mut F $(, $argument: u32)*) -> Result<$output, Verdict> {
                 // SAFETY: the only caller has a permit.
                 $(let $permit = unsafe { WritePermit::new_unchecked() };)?
-                let $frame = &mut XdpFrame::new(XdpContext::new(mark_as_used(raw)));
-                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
-                    return $encode(Err(Verdict::EmitFailed));
-                };
-                $encode($body)
+                let Workspace { headers: $headers, scratch: $scratch } = Workspace::for_packet($frame.context())?;
+                $body
             }
 
-            #[unsafe(no_mangle)]
-            #[inline(never)]
-            extern "C" fn $tc(raw: *mut __sk_buff $(, $argument: u32)*) -> u32 {
-                // SAFETY: the only caller has a permit.
-                $(let $permit = unsafe { WritePermit::new_unchecked() };)?
-                let $frame = &mut TcFrame::<false>::from_ethernet(wrap_skb(mark_as_used(raw)));
-                let Ok(Workspace { headers: $headers, scratch: $scratch }) = Workspace::for_packet($frame.context()) else {
-                    return $encode(Err(Verdict::EmitFailed));
-                };
-                $encode($body)
-            }
-
+            let at_xdp = define_stage!(
+                $xdp_kind $(($encode(Err(Verdict::$xdp_missing))))? xdp $xdp,
+                |raw $(, $argument)*| $encode(run(&mut XdpFrame::new(XdpContext::new(raw)) $(, $argument)*))
+            );
+            let at_tc = define_stage!(
+                $tc_kind $(($encode(Err(Verdict::$tc_missing))))? tc $tc,
+                |raw $(, $argument)*| $encode(run(&mut TcFrame::<false>::from_ethernet(wrap_skb(raw)) $(, $argument)*))
+            );
             $(let _ = $permit;)?
             $decode(match ctx.hook {
-                Hook::Xdp => $xdp(ctx.raw.cast() $(, $argument)*),
-                Hook::TcIngress | Hook::TcEgress => $tc(ctx.raw.cast() $(, $argument)*),
+                Hook::Xdp => at_xdp(ctx.raw.cast() $(, $argument)*),
+                Hook::TcIngress | Hook::TcEgress => at_tc(ctx.raw.cast() $(, $argument)*),
             })
         }
     };
@@ -175,7 +162,7 @@ pub enum SlowPathEntry {
 }
 
 impl SlowPathEntry {
-    /// Converts a discriminant that was passed to a global BPF function.
+    /// Converts a discriminant that was passed to a stage.
     #[inline(always)]
     pub const fn from_discriminant(entry: u32) -> Self {
         match entry == Self::LookupFlow as u32 {
@@ -396,7 +383,9 @@ const PORT_FREE_OF_FLOWS: u32 = 2;
 
 stage! {
     /// Fails if a socket of the host would receive the replies to the candidate SNAT port.
-    check_port_has_no_socket -> () = naru_xdp_check_port, naru_tc_check_port,
+    check_port_has_no_socket -> () =
+        function naru_xdp_check_port,
+        function naru_tc_check_port,
     |frame, _headers, scratch| {
         match host_socket::find_receiving_socket(frame.context().raw, &scratch.reply_tuple) {
             Some(_) => Err(Verdict::TupleClash),
@@ -474,19 +463,25 @@ global_function_with_permit!(
 
 stage! {
     /// Parses the frame's headers into scratch memory.
-    parse_frame -> () = naru_xdp_parse, naru_tc_parse,
+    parse_frame -> () =
+        function naru_xdp_parse,
+        function naru_tc_parse,
     |frame, headers, _scratch| parse::parse_frame(frame.context(), headers)
 }
 
 stage! {
     /// Classifies an incoming packet by how it relates to the services on this node.
-    classify_ingress = naru_xdp_classify_ingress, naru_tc_classify_ingress,
+    classify_ingress =
+        program(NotOurs) naru_xdp_classify_ingress,
+        program(NotOurs) naru_tc_classify_ingress,
     |frame, headers, scratch| classify::classify_ingress(frame.context(), headers, scratch)
 }
 
 stage! {
     /// Fails unless the destination was an address of the host, and the kernel would not forward to it now.
-    check_address_is_back -> () = naru_xdp_check_address_is_back, naru_tc_check_address_is_back,
+    check_address_is_back -> () =
+        function naru_xdp_check_address_is_back,
+        function naru_tc_check_address_is_back,
     |frame, headers, scratch| {
         let is_back = scratch.classification.dst_address_roles.contains(AddressRoles::FORMER_HOST)
             && !fib::is_forwarded_to(frame.context(), &mut scratch.fib, &headers.tuple.dst);
@@ -496,13 +491,17 @@ stage! {
 
 stage! {
     /// Handles a packet addressed directly to a local backend's pod IP.
-    handle_pod_ip_packet = naru_xdp_handle_pod_ip_packet, naru_tc_handle_pod_ip_packet,
+    handle_pod_ip_packet =
+        program(NotOurs) naru_xdp_handle_pod_ip_packet,
+        program(NotOurs) naru_tc_handle_pod_ip_packet,
     |_frame, headers, scratch| pod_ip_ingress::handle_pod_ip_packet(headers, scratch)
 }
 
 stage! {
     /// Selects the questions to the host's firewall about the packet's client, which `is_from_container` or not.
-    select_questions -> () = naru_xdp_select_questions, naru_tc_select_questions,
+    select_questions -> () =
+        function naru_xdp_select_questions,
+        function naru_tc_select_questions,
     |frame, headers, scratch, is_from_container| {
         firewall::select_questions(frame.context(), headers, scratch, is_from_container != 0);
         Ok(())
@@ -511,7 +510,9 @@ stage! {
 
 stage! {
     /// Asks the host's firewall about the flow that the packet starts, unless it has answered.
-    ask_firewall = naru_xdp_ask_firewall, naru_tc_ask_firewall,
+    ask_firewall =
+        function naru_xdp_ask_firewall,
+        program(EmitFailed) naru_tc_ask_firewall,
     |frame, headers, scratch| {
         firewall::ask_firewall(frame, headers, scratch).map(|step| step.into_plan_with_verdict(Verdict::FirewallAsked))
     }
@@ -519,19 +520,25 @@ stage! {
 
 stage! {
     /// Prepares the packet to become the forward question.
-    prepare_forward_question -> () = naru_xdp_prepare_forward_question, naru_tc_prepare_forward_question,
+    prepare_forward_question -> () =
+        function naru_xdp_prepare_forward_question,
+        function naru_tc_prepare_forward_question,
     |frame, headers, scratch| firewall::prepare_forward_question(frame, headers, scratch)
 }
 
 stage! {
     /// Looks up the flow of a client's packet to a service.
-    lookup_flow = naru_xdp_lookup_flow, naru_tc_lookup_flow,
+    lookup_flow =
+        function naru_xdp_lookup_flow,
+        program(EmitFailed) naru_tc_lookup_flow,
     |frame, headers, scratch| new_flow::lookup_flow(frame.context(), headers, scratch)
 }
 
 stage! {
     /// Decides whether a flow whose backend has failed gets another.
-    plan_retry = naru_xdp_plan_retry, naru_tc_plan_retry,
+    plan_retry =
+        program(EmitFailed) naru_xdp_plan_retry,
+        program(EmitFailed) naru_tc_plan_retry,
     |frame, headers, scratch| Ok(retry::plan_retry(frame.context(), headers, scratch).into_intermediate_plan())
 }
 
@@ -543,58 +550,57 @@ pub fn intercept_refusal(ctx: Context<'_>) {
         && let Some(permit) = headers.write_permit()
     {
         match ctx.hook {
-            Hook::Xdp => naru_xdp_intercept_refusal(permit, ctx.raw.cast()),
-            Hook::TcIngress => naru_tc_intercept_refusal(permit, ctx.raw.cast()),
-            Hook::TcEgress => naru_tc_intercept_refusal_at_egress(permit, ctx.raw.cast()),
-        };
+            Hook::TcEgress => _ = naru_tc_intercept_refusal_at_egress(permit, ctx.raw.cast()),
+            // Without the stage, the client gets the refusal.
+            Hook::Xdp | Hook::TcIngress => _ = intercept_refusal_at_ingress(permit, ctx),
+        }
     }
 }
 
-global_function_with_permit!(
-    fn naru_xdp_intercept_refusal(permit: WritePermit, raw: *mut xdp_md) -> u32 {
-        intercept_refusal_in_frame(permit, &mut XdpFrame::new(XdpContext::new(raw)))
-    }
-);
-
-global_function_with_permit!(
-    fn naru_tc_intercept_refusal(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        intercept_refusal_in_frame(permit, &mut TcFrame::<false>::from_ethernet(wrap_skb(raw)))
-    }
-);
+stage! {
+    /// Prepares a retry for a backend's refusal, and fails for any other packet.
+    intercept_refusal_at_ingress -> () =
+        program(NotOurs) naru_xdp_intercept_refusal,
+        program(NotOurs) naru_tc_intercept_refusal,
+        with permit,
+    |frame, headers, scratch| retry::intercept_refusal(permit, frame, headers, scratch).ok_or(Verdict::NotOurs)
+}
 
 global_function_with_permit!(
     fn naru_tc_intercept_refusal_at_egress(permit: WritePermit, raw: *mut __sk_buff) -> u32 {
-        intercept_refusal_in_frame(permit, &mut TcFrame::<true>::from_ethernet(wrap_skb(raw)))
+        let frame = &mut TcFrame::<true>::from_ethernet(wrap_skb(raw));
+        let Ok(Workspace { headers, scratch }) = Workspace::for_hook(permit, Hook::TcEgress) else {
+            return 0;
+        };
+        retry::intercept_refusal(permit, frame, headers, scratch)
+            .is_some()
+            .into()
     }
 );
-
-#[inline(always)]
-fn intercept_refusal_in_frame<F: Frame>(permit: WritePermit, frame: &mut F) -> u32 {
-    let Ok(Workspace { headers, scratch }) = Workspace::for_hook(permit, F::HOOK) else {
-        return 0;
-    };
-    retry::intercept_refusal(permit, frame, headers, scratch)
-        .is_some()
-        .into()
-}
 
 stage! {
     /// Decides to forward a packet of an unknown connection to the node that owned the VIP before
     /// this one.
-    forward_to_previous_owner = naru_xdp_forward_to_previous_owner, naru_tc_forward_to_previous_owner,
+    forward_to_previous_owner =
+        program(EmitFailed) naru_xdp_forward_to_previous_owner,
+        program(EmitFailed) naru_tc_forward_to_previous_owner,
     |frame, headers, scratch| new_flow::forward_to_previous_owner(frame.context(), headers, scratch)
 }
 
 stage! {
     /// Chooses the backend for a flow without a flow entry, from the service's Maglev or
     /// round-robin table or by session affinity.
-    select_slot = naru_xdp_select_slot, naru_tc_select_slot,
+    select_slot =
+        function naru_xdp_select_slot,
+        program(EmitFailed) naru_tc_select_slot,
     |_frame, headers, scratch| new_flow::select_slot(headers, &scratch.classification, &mut scratch.selection)
 }
 
 stage! {
     /// Chooses the backend for a new flow shortly after a refusal, which may rule some out.
-    select_after_refusal = naru_xdp_select_after_refusal, naru_tc_select_after_refusal,
+    select_after_refusal =
+        program(EmitFailed) naru_xdp_select_after_refusal,
+        program(EmitFailed) naru_tc_select_after_refusal,
     |frame, headers, scratch| {
         retry::select_after_refusal(frame.context(), headers, scratch);
         Ok(SlowPathStep::NewLocalFlow.into_intermediate_plan())
@@ -604,19 +610,25 @@ stage! {
 stage! {
     /// Resolves the selected backend, and creates the flow if the backend is local and needs no
     /// SNAT.
-    new_local_flow = naru_xdp_new_local_flow, naru_tc_new_local_flow,
+    new_local_flow =
+        function naru_xdp_new_local_flow,
+        program(EmitFailed) naru_tc_new_local_flow,
     |frame, headers, scratch| new_flow::new_local_flow(frame.context(), headers, scratch)
 }
 
 stage! {
     /// Creates a flow that needs SNAT or whose backend is on another node.
-    new_nat_or_dsr_flow = naru_xdp_new_nat_or_dsr_flow, naru_tc_new_nat_or_dsr_flow,
+    new_nat_or_dsr_flow =
+        function naru_xdp_new_nat_or_dsr_flow,
+        program(EmitFailed) naru_tc_new_nat_or_dsr_flow,
     |frame, headers, scratch| new_flow::new_nat_or_dsr_flow(frame.context(), headers, scratch)
 }
 
 stage! {
     /// Stores a new flow's SNAT port and updates session affinity.
-    finish_new_flow -> () = naru_xdp_finish_new_flow, naru_tc_finish_new_flow,
+    finish_new_flow -> () =
+        function naru_xdp_finish_new_flow,
+        function naru_tc_finish_new_flow,
     |_frame, headers, scratch| {
         new_flow::finish_new_flow(headers, scratch);
         Ok(())
@@ -625,14 +637,20 @@ stage! {
 
 stage! {
     /// Inserts the new flow into the flow table.
-    insert_flow_entry -> () = naru_xdp_insert_flow_entry, naru_tc_insert_flow_entry, with permit,
+    insert_flow_entry -> () =
+        function naru_xdp_insert_flow_entry,
+        program(EmitFailed) naru_tc_insert_flow_entry,
+        with permit,
     |_frame, headers, scratch| new_flow::store_flow(permit, headers, scratch)
 }
 
 stage! {
     /// Records a sample of new connections and counts their retransmissions, from which the agent
     /// learns that clients get no answer. `starts_flow` is non-zero for a flow's first packet.
-    sample_attempt -> () = naru_xdp_sample_attempt, naru_tc_sample_attempt, with permit,
+    sample_attempt -> () =
+        function naru_xdp_sample_attempt,
+        function naru_tc_sample_attempt,
+        with permit,
     |frame, headers, scratch, starts_flow| {
         attempts::sample_connection_attempt(permit, frame.context(), headers, &scratch.pending_stats, starts_flow != 0);
         Ok(())
@@ -641,34 +659,45 @@ stage! {
 
 stage! {
     /// Encapsulates the packet in GUE for another node.
-    encap -> () = naru_xdp_encap, naru_tc_encap,
+    encap -> () =
+        function naru_xdp_encap,
+        function naru_tc_encap,
     |frame, headers, scratch| gue::encap(frame, headers, scratch)
 }
 
 stage! {
     /// Cuts an IPv4 packet down to its next fragment of [`Scratch::fragment_mtu`] bytes.
-    fragment_ipv4 -> () = naru_xdp_fragment_ipv4, naru_tc_fragment_ipv4,
+    fragment_ipv4 -> () =
+        function naru_xdp_fragment_ipv4,
+        function naru_tc_fragment_ipv4,
     |frame, headers, scratch| ipv4_fragments::cut_to_next_fragment(frame, headers, scratch.fragment_mtu)
 }
 
 stage! {
     /// Decapsulates the packet if it is GUE from a peer.
-    decap -> () = naru_xdp_decap, naru_tc_decap,
+    decap -> () =
+        function naru_xdp_decap,
+        function naru_tc_decap,
     |frame, _headers, _scratch| gue::decap(frame)
 }
 
 stage! {
     /// Plans the translation of an incoming ICMP error by looking up the flow that it quotes.
-    plan_inbound_icmp_error = naru_xdp_plan_inbound_icmp_error, naru_tc_plan_inbound_icmp_error,
+    plan_inbound_icmp_error =
+        program(NotOurs) naru_xdp_plan_inbound_icmp_error,
+        program(NotOurs) naru_tc_plan_inbound_icmp_error,
     |frame, headers, scratch| icmp::plan_inbound_icmp_error(frame.context(), headers, scratch)
 }
 
 stage! {
-    /// Resolves the next hop of a packet that is forwarded to another machine. `plan` is the
-    /// intended [`PacketPlan`], encoded as an integer.
-    next_hop_stage = naru_xdp_resolve_next_hop, naru_tc_resolve_next_hop,
-    |frame, headers, scratch, plan| {
-        decode_outcome(plan).and_then(|plan| next_hop_cache::resolve_next_hop(frame.context(), headers, scratch, plan))
+    /// Resolves the next hop of a packet that is forwarded to another machine. The argument is the
+    /// intended [`PacketPlan`].
+    next_hop_stage =
+        function naru_xdp_resolve_next_hop,
+        program(EmitFailed) naru_tc_resolve_next_hop,
+    |frame, headers, scratch| {
+        let plan = decode_outcome(scratch.stage_argument)?;
+        next_hop_cache::resolve_next_hop(frame.context(), headers, scratch, plan)
     }
 }
 
@@ -676,13 +705,16 @@ stage! {
 /// unchanged, or another action if the packet exceeds the MTU or must be encapsulated.
 #[inline(always)]
 pub fn resolve_next_hop(ctx: Context<'_>, plan: PacketPlan) -> Result<PacketPlan, Verdict> {
-    next_hop_stage(ctx, encode_outcome(Ok(plan)))
+    Workspace::for_packet(ctx)?.scratch.stage_argument = encode_outcome(Ok(plan));
+    next_hop_stage(ctx)
 }
 
 stage! {
     /// Rewrites the frame to [`Scratch::translated`]. A non-zero `decrement_ttl` also decrements
     /// the TTL.
-    rewrite_stage -> () = naru_xdp_rewrite_packet, naru_tc_rewrite_packet,
+    rewrite_stage -> () =
+        function naru_xdp_rewrite_packet,
+        function naru_tc_rewrite_packet,
     |frame, headers, scratch, decrement_ttl| frame.rewrite_tuple(headers, &scratch.translated, decrement_ttl != 0)
 }
 
@@ -702,10 +734,13 @@ pub fn rewrite_packet<F: Frame>(
 
 stage! {
     /// Turns the packet into a response (TCP reset, ICMP or neighbour advertisement), or applies
-    /// NAT to an ICMP error. `plan` says which, and is a [`PacketPlan`] encoded as an integer.
-    control_packet_stage = naru_xdp_build_control_packet, naru_tc_build_control_packet,
-    |frame, headers, scratch, plan| {
-        decode_outcome(plan).and_then(|plan| write_control_packet(frame, headers, scratch, plan.next_step).map(|()| plan))
+    /// NAT to an ICMP error. The argument is the [`PacketPlan`] that says which.
+    control_packet_stage -> () =
+        program(EmitFailed) naru_xdp_build_control_packet,
+        program(EmitFailed) naru_tc_build_control_packet,
+    |frame, headers, scratch| {
+        let plan = decode_outcome(scratch.stage_argument)?;
+        write_control_packet(frame, headers, scratch, plan.next_step)
     }
 }
 
@@ -748,5 +783,6 @@ pub fn build_control_packet<F: Frame>(
     if F::HOOK == Hook::TcEgress {
         return write_control_packet(frame, headers, scratch, plan.next_step);
     }
-    control_packet_stage(frame.context(), encode_outcome(Ok(plan))).map(drop)
+    scratch.stage_argument = encode_outcome(Ok(plan));
+    control_packet_stage(frame.context())
 }

@@ -31,6 +31,8 @@ use crate::{
 /// verifier forgets the bounds of values stored in a map.
 #[repr(C)]
 pub struct Scratch {
+    /// The argument of the next stage, if that is a program and so cannot get it in a register.
+    pub stage_argument: u32,
     /// The result of ingress classification, which all later stages read.
     pub classification: IngressClassification,
     /// The packet's 5-tuple after NAT.

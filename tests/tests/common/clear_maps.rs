@@ -23,11 +23,12 @@ const BATCH_SIZE: u32 = 512;
 const LARGE_ARRAY_LEN: u32 = 1 << 16;
 
 /// The smaller arrays that are also allocated from index 0 upwards.
-const DENSE_ARRAYS: [&str; 5] = [
+const DENSE_ARRAYS: [&str; 6] = [
     "BACKENDS",
     "CPU_TRAFFIC",
     "OPEN_FLOWS",
     "PORT_CURSORS",
+    "RR_COUNTERS",
     "TRAFFIC",
 ];
 
@@ -80,8 +81,8 @@ pub(crate) fn clear_map(map: &MapInfo, has_flood_defence: bool) {
         _ => map.max_entries() >= LARGE_ARRAY_LEN || DENSE_ARRAYS.contains(&name),
     };
     match map.map_type().unwrap() {
-        // Keep the ring buffers to userspace.
-        MapType::RingBuf => {}
+        // Keep the ring buffers to userspace, and the stages.
+        MapType::RingBuf | MapType::ProgramArray => {}
         // Packet tests have no sockets and no tether.
         MapType::SkStorage | MapType::SockHash | MapType::ArrayOfMaps => {}
         MapType::Hash | MapType::LruHash | MapType::LpmTrie => clear_hash_map(fd, map.key_size()),

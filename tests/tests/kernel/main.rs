@@ -53,13 +53,13 @@ const GUEST_ENV_VAR: &str = "NARU_KERNEL_GUEST";
 type TestCase = (&'static str, fn() -> Result<(), Failed>);
 
 /// The default tests, ordered so that tests which share an agent run consecutively.
-const TEST_CASES: [TestCase; 19] = [
+const TEST_CASES: [TestCase; 20] = [
     (
         "native XDP on a NIC balances TCP and UDP round robin",
         nic::native_xdp_balances_round_robin,
     ),
     (
-        "the verifier accepts every program within 90% of its instruction limit",
+        "the verifier accepts every program within 150,000 instructions",
         verifier::programs_stay_below_instruction_limit,
     ),
     (
@@ -129,6 +129,10 @@ const TEST_CASES: [TestCase; 19] = [
     (
         "the rules of INPUT judge clients behind native XDP, a VLAN on a bridge and a tunnel",
         firewall::input_rules_judge_clients,
+    ),
+    (
+        "programs with blinded constants balance TCP and UDP round robin",
+        nic::hardened_jit_balances_round_robin,
     ),
 ];
 

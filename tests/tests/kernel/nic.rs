@@ -1,5 +1,7 @@
 //! Tests load balancing on a NIC whose driver supports XDP.
 
+use std::fs;
+
 use libtest_mimic::Failed;
 
 use crate::{
@@ -20,6 +22,18 @@ pub(crate) fn clsact_filters_balance_round_robin() -> Result<(), Failed> {
     assert_eq!(attachment["tc"], "clsact", "{}", agent.read_log());
     assert_balances_round_robin(network, &NIC, &agent);
     assert!(agent.packet_count("tc-ingress", "forward_nat") >= 8);
+    Ok(())
+}
+
+/// Tests a JIT that blinds all constants, as on Talos. It rewrites each program, and makes all tail calls indirect.
+pub(crate) fn hardened_jit_balances_round_robin() -> Result<(), Failed> {
+    const SYSCTL: &str = "/proc/sys/net/core/bpf_jit_harden";
+    let network = crate::test_network();
+    fs::write(SYSCTL, "2")?;
+    let agent = node_agent::agent_on_nic(network, &["--attach", "native"]);
+    fs::write(SYSCTL, "0")?;
+    assert_balances_round_robin(network, &NIC, &agent);
+    assert!(agent.packet_count("xdp", "forward_nat") >= 8);
     Ok(())
 }
 

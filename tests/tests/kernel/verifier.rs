@@ -7,11 +7,9 @@ use libtest_mimic::Failed;
 
 use crate::node_agent;
 
-/// The maximum number of instructions that the verifier processes for one program.
-const VERIFIER_LIMIT: u32 = 1_000_000;
-/// Instruction count at which the test fails. The margin is needed because other kernels count
-/// differently.
-const FAILURE_THRESHOLD: u32 = VERIFIER_LIMIT / 10 * 9;
+/// Instruction count at which the test fails. The kernel's limit is 1,000,000. The margin is for the kernels that no test
+/// boots, and for the time of a start.
+const FAILURE_THRESHOLD: u32 = 150_000;
 
 /// Prints `verifier: NAME INSTRUCTIONS MAPS` for each program, which `cargo xtask` compares with
 /// `tests/verifier.txt`. The kernel truncates program names to 15 characters.

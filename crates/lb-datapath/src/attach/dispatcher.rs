@@ -29,11 +29,8 @@ use aya_obj::{
 use crate::{
     error::{DatapathError, Result, pin_error_converter},
     kernel::syscall::{self, ProgramSpec, encode_instruction, opcode},
-    pin_dir::create_private_dir,
+    pin_dir::{DISPATCHERS_DIR, create_private_dir},
 };
-
-/// Name of the subdirectory of the pin directory that holds the XDP dispatchers. No maps have ABI version 0.
-pub(crate) const DISPATCHERS_DIR: &str = "v0";
 
 pub(crate) const XDP_PASS: i32 = 2;
 
@@ -46,7 +43,7 @@ pub(crate) struct DispatcherPins {
     pub(crate) dispatcher: PathBuf,
     /// The path at which the array for the dispatcher's tail call is pinned. The kernel empties an array
     /// that has neither a pin nor a file descriptor, even while a program uses it.
-    program_array: PathBuf,
+    pub(crate) program_array: PathBuf,
 }
 
 impl DispatcherPins {

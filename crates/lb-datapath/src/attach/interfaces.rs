@@ -29,7 +29,7 @@ use crate::{
         drivers::{DriverWithResetOnXdpAttach, read_driver_name},
         syscall,
     },
-    load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, load_error, load_xdp_program},
+    load::{TC_EGRESS_L3, TC_INGRESS_L3, XDP, load_error},
     options::Options,
     pin_dir::{LINKS_DIR, list_pins},
 };
@@ -119,7 +119,7 @@ impl Datapath {
         if mode != AttachMode::Tc {
             // Load the XDP program before replacing anything, so that old and new programs run side
             // by side as briefly as possible.
-            load_xdp_program(&mut self.links.ebpf)?;
+            self.links.load_program::<Xdp>(XDP)?;
         }
         for direction in Direction::BOTH {
             self.links
@@ -234,7 +234,7 @@ impl Links {
     /// does not run that dispatcher yet.
     fn attach_native_xdp(&mut self, interface: &str, ifindex: u32) -> Result<()> {
         let (pin, dispatcher_pins) = (self.xdp_pin_path(ifindex), self.dispatcher_pins(ifindex));
-        let program = load_xdp_program(&mut self.ebpf)?.fd();
+        let program = self.load_program::<Xdp>(XDP)?.fd();
         let mut dispatcher =
             dispatcher_pins.install_tail_call_target(program.map_err(load_error(XDP))?)?;
         let driver = DriverWithResetOnXdpAttach::find(&read_driver_name(ifindex));

@@ -49,7 +49,7 @@ pub(super) fn open_pinned_link(path: &Path) -> Result<Option<PinnedLink>, LinkEr
 
 /// Returns the id of the program behind the link pinned at `path`, or `None` if no link can be opened
 /// there. Unlike opening a program by its id, this does not need `CAP_SYS_ADMIN`.
-pub(super) fn read_pinned_program_id(path: &Path) -> Option<u32> {
+pub(crate) fn read_pinned_program_id(path: &Path) -> Option<u32> {
     let link = FdLink::from(open_pinned_link(path).ok()??);
     Some(link.info().ok()?.program_id())
 }

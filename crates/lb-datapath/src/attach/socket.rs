@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use aya::programs::links::FdLink;
+use aya::programs::{Program, links::FdLink};
 use aya_obj::generated::bpf_attach_type::{self, *};
 use lb_model::format_error_chain;
 use nix::fcntl::{Flock, FlockArg};
@@ -20,7 +20,6 @@ use crate::{
     Datapath, Links,
     error::{DatapathError, Result},
     kernel::syscall::{create_cgroup_link, pin_object},
-    load::{find_program, load_program},
     pin_dir::LINKS_DIR,
 };
 
@@ -119,8 +118,7 @@ impl Links {
             program,
             reason,
         };
-        let loaded = find_program(&mut self.ebpf, program)?;
-        load_program(program, loaded)?;
+        let loaded: &mut Program = self.load_program(program)?;
         let fd = loaded.fd().map_err(format_error_chain).map_err(failed)?;
         let link = create_cgroup_link(fd.as_fd(), cgroup.as_fd(), hook)
             .map_err(format_error_chain)

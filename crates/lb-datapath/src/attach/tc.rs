@@ -24,12 +24,13 @@ use super::{
 use crate::{
     Links,
     error::{DatapathError, Result},
-    kernel::{features, syscall::repeat_interrupted_call},
+    kernel::features,
     load::{
-        TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD, find_program,
+        TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD,
         load_error,
     },
     options::Options,
+    verify::{is_loaded, load_program},
     pin_dir::LINKS_DIR,
 };
 
@@ -386,9 +387,9 @@ impl Links {
             }
             AttachRole::PodVeth | AttachRole::BridgePort => hook.ethernet_program_name(),
         };
-        let classifier: &mut SchedClassifier = find_program(&mut self.ebpf, name)?;
-        if classifier.fd().is_err() {
-            repeat_interrupted_call(|| classifier.load()).map_err(load_error(name))?;
+        let was_loaded = is_loaded(&self.ebpf, name);
+        let classifier: &mut SchedClassifier = load_program(&mut self.ebpf, &self.options.pin_dir, name)?;
+        if !was_loaded {
             let info = classifier.info().map_err(load_error(name))?;
             self.loaded_tc_program_ids.insert(info.id());
         }

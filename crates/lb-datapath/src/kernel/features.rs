@@ -234,7 +234,7 @@ mod tests {
     /// The helpers of Linux 5.1 and before, which every kernel with the required map types has.
     const OLD_HELPERS: &str = "clone_redirect fib_lookup get_prandom_u32 ktime_get_ns l4_csum_replace redirect set_hash
         sk_fullsock sk_release skb_adjust_room skb_change_tail skb_change_type skb_load_bytes skb_load_bytes_relative
-        skb_pull_data skb_store_bytes skb_vlan_pop xdp_adjust_head xdp_adjust_tail";
+        skb_pull_data skb_store_bytes skb_vlan_pop tail_call xdp_adjust_head xdp_adjust_tail";
 
     #[test]
     fn each_helper_that_the_kernel_program_names_is_old_or_probed() {

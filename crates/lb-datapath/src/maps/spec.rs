@@ -16,6 +16,8 @@ pub(crate) struct MapSpec {
     pub(crate) element_size: Option<u32>,
     /// Whether the programs refill the map by themselves, so that a resize need not follow its changes.
     pub(crate) is_cache: bool,
+    /// Whether the map holds programs. They are bound to the other maps, so each resize replaces it.
+    pub(crate) holds_programs: bool,
 }
 
 /// Whether a BPF map survives a restart of the agent.
@@ -49,6 +51,7 @@ impl MapSpec {
             growth_group_and_max_capacity: None,
             element_size: None,
             is_cache: false,
+            holds_programs: false,
         }
     }
 
@@ -74,6 +77,13 @@ impl MapSpec {
     pub(super) const fn refilled_by_programs(self) -> Self {
         Self {
             is_cache: true,
+            ..self
+        }
+    }
+
+    pub(super) const fn holding_programs(self) -> Self {
+        Self {
+            holds_programs: true,
             ..self
         }
     }

@@ -142,6 +142,8 @@ declare_maps! {
     // The programs' own memory and settings
     AGENT_BLOCK: Agent => agent_block: AgentBlockHandle;
     CPU_STATE: Agent => cpu_state: PerCpuHandle<CpuState>;
+    XDP_STAGES: Agent.holding_programs();
+    TC_STAGES: Agent.holding_programs();
 }
 
 impl Maps {

@@ -15,8 +15,9 @@ use crate::{
     Datapath,
     error::{DatapathError, Result},
     heap,
-    load::{decompress_object, find_program, load_object, load_program},
+    load::{decompress_object, find_program, load_object},
     maps::dirs,
+    verify::{is_loaded, list_unloaded_programs, load_programs},
 };
 
 #[derive(Default)]
@@ -40,8 +41,8 @@ impl Datapath {
     /// Starts to load the requested programs, if there are any.
     pub(super) fn start_late_load(&mut self) -> Result<()> {
         let late = &mut self.map_resize_state.late_programs;
-        let mut names = mem::take(&mut late.wanted);
-        names.retain(|name| !is_loaded(&self.links.ebpf, name));
+        let wanted = Vec::from_iter(mem::take(&mut late.wanted));
+        let names = list_unloaded_programs(&self.links.ebpf, &wanted);
         if names.is_empty() {
             return Ok(());
         }
@@ -56,9 +57,7 @@ impl Datapath {
                 dirs::pin_path(&options.pin_dir, map)
             })?;
             drop(object);
-            for name in names {
-                load_program(name, find_program(&mut ebpf, name)?)?;
-            }
+            load_programs(&mut ebpf, &options.pin_dir, &names, 1)?;
             Ok(ebpf)
         };
         let thread = thread::Builder::new()
@@ -89,9 +88,4 @@ impl Datapath {
         heap::trim_heap();
         Ok(false)
     }
-}
-
-fn is_loaded(ebpf: &Ebpf, name: &str) -> bool {
-    ebpf.program(name)
-        .is_some_and(|program| program.fd().is_ok())
 }

@@ -1,28 +1,31 @@
 //! Replaces the program behind every pinned link with the newly loaded one that uses the resized maps.
 
 use std::{
+    collections::BTreeSet,
     io,
     os::fd::AsFd,
     path::{Path, PathBuf},
 };
 
-use aya::{Ebpf, programs::Program};
+use aya::{Ebpf, programs::{Program, ProgramInfo}};
 use nix::{errno::Errno, net::if_::if_indextoname};
 
+use super::raw_map::RawMap;
 use crate::{
     attach::{
         clsact::{self, FILTER_PIN_SUFFIX},
         dispatcher::DispatcherPins,
         firewall::API_SERVER_PIN_SUFFIX,
         interfaces::NATIVE_XDP_LINK,
-        pins::parse_interface_pin,
+        pins::{parse_interface_pin, read_pinned_program_id},
         tc::select_l2_or_l3_program,
         unpin,
     },
     error::{DatapathError, Result},
     kernel::syscall,
-    load::{XDP, find_program, load_error, load_program},
+    load::{XDP, find_program, load_error},
     pin_dir::{LINKS_DIR, list_pins},
+    verify::load_program,
 };
 
 /// A pinned link or clsact filter, and the name of the program that it runs.
@@ -48,8 +51,8 @@ pub(super) fn list_links_and_load_programs(
                 kind => select_l2_or_l3_program(kind, ifindex)?,
             },
         };
-        if let Some(found) = ebpf.program_mut(program) {
-            load_program(program, found)?;
+        if ebpf.program(program).is_some() {
+            load_program::<Program>(ebpf, pin_dir, program)?;
             let program = program.to_owned();
             links.push(AttachedProgram {
                 pin,
@@ -58,6 +61,26 @@ pub(super) fn list_links_and_load_programs(
         }
     }
     Ok(links)
+}
+
+/// Returns the IDs of the programs that the pinned links, filters and XDP dispatchers run.
+pub(super) fn list_attached_program_ids(pin_dir: &Path) -> Result<BTreeSet<u32>> {
+    let (dir, mut ids) = (pin_dir.join(LINKS_DIR), BTreeSet::new());
+    for name in list_pins(&dir)? {
+        let pin = dir.join(&name);
+        if clsact::parse_filter_pin(&pin).is_some() {
+            ids.insert(ProgramInfo::from_pin(&pin).map_err(load_error(&name))?.id());
+        } else if let Some((NATIVE_XDP_LINK, ifindex)) = parse_interface_pin(&pin)
+            && let array = DispatcherPins::for_interface(pin_dir, ifindex).program_array
+            && array.exists()
+        {
+            let id = RawMap::open(XDP, &array)?.get(&0_u32.to_ne_bytes())?;
+            ids.extend(id.and_then(|id| id.try_into().ok()).map(u32::from_ne_bytes));
+        } else {
+            ids.extend(read_pinned_program_id(&pin));
+        }
+    }
+    Ok(ids)
 }
 
 /// Switches all `links` to the programs of `ebpf`, and returns the first failure.

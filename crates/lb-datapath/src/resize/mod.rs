@@ -22,6 +22,7 @@ mod late_programs;
 mod links;
 mod map_copy;
 pub(crate) mod memory;
+pub(crate) mod old_stages;
 mod raw_map;
 mod relays;
 mod staged;
@@ -35,7 +36,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use lb_common::Setting;
+use lb_common::{Setting, stage};
 
 pub(crate) use self::demand::PeerDemand;
 use self::{
@@ -79,6 +80,8 @@ pub(super) struct ResizeState {
     map_staging_thread: Option<MapStagingThread>,
     /// Whether a link may still run a relay, or a program that uses replaced maps.
     has_links_to_old_programs: bool,
+    /// Whether a table of stages may be pinned for a program that this agent no longer has, or never had.
+    has_old_stages: bool,
     failures: ResizeFailures,
 }
 
@@ -91,6 +94,7 @@ impl ResizeState {
         Ok(Self {
             interrupted_flow_copy,
             has_links_to_old_programs: !relays::list_relay_pins(pin_dir)?.is_empty(),
+            has_old_stages: true,
             ..Self::default()
         })
     }
@@ -205,6 +209,10 @@ impl Datapath {
             relays::remove_relay_pins(pin_dir)?;
             self.map_resize_state.has_links_to_old_programs = false;
         }
+        if self.map_resize_state.has_old_stages {
+            self.map_resize_state.has_old_stages =
+                old_stages::unpin_unused_tables(&self.options.pin_dir, &self.links.ebpf)?;
+        }
         let (wanted, flow_table_size) = self.find_groups_to_resize()?;
         let groups = self
             .map_resize_state
@@ -227,8 +235,10 @@ impl Datapath {
             return Ok(());
         }
         let loaded = self.links.ebpf.programs();
-        let loaded =
-            loaded.filter(|(name, program)| program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM);
+        let is_stage = |name: &str| stage::PROGRAMS.iter().any(|(stage, _)| *stage == name);
+        let loaded = loaded.filter(|(name, program)| {
+            program.fd().is_ok() && *name != SK_LOOKUP_PROGRAM && !is_stage(name)
+        });
         let plan = ResizePlan {
             bpf_object_bytes: self.bpf_object_bytes,
             options: Options {
@@ -264,6 +274,7 @@ impl Datapath {
             return;
         };
         let staged = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        self.map_resize_state.has_old_stages = true;
         let pause = match staged.and_then(|staged| self.switch_to_staged_maps(staged)) {
             Ok(pause) => pause,
             Err(error) => return self.record_failure(staging.resized_map_groups.clone(), &error),
@@ -346,6 +357,7 @@ impl Datapath {
                 .restrict_affinities_to_backends(image, image)?;
         }
         switched.and(merged)?;
-        relays::remove_relay_pins(pin_dir).map(|()| pause)
+        relays::remove_relay_pins(pin_dir)?;
+        old_stages::unpin_unused_tables(pin_dir, &self.links.ebpf).map(|_| pause)
     }
 }

@@ -23,11 +23,12 @@ use aya_obj::{
 
 use super::links::AttachedProgram;
 use crate::{
-    attach::dispatcher::{DISPATCHERS_DIR, XDP_PASS, create_program_array},
+    attach::dispatcher::{XDP_PASS, create_program_array},
     error::{DatapathError, Result, pin_error_converter},
     kernel::syscall::{self, ProgramSpec, encode_instruction, opcode},
-    load::{XDP, find_program, load_error, load_program},
-    pin_dir::{create_private_dir, list_pins, remove_pin_if_present},
+    load::{XDP, load_error},
+    pin_dir::{DISPATCHERS_DIR, create_private_dir, list_pins, remove_pin_if_present},
+    verify::{STAGES_PIN_PREFIX, load_program},
 };
 
 const PROGRAM_NAME: &str = "naru_relay";
@@ -57,7 +58,7 @@ impl RelaySelector {
         for link in links {
             let name = link.program_name.as_str();
             if !relays.contains_key(name) {
-                let targets = [find_program(old, name)?, find_program(new, name)?];
+                let targets = [load_program(old, pin_dir, name)?, load_program(new, pin_dir, name)?];
                 relays.insert(name, create_relay(pin_dir, name, targets, &selector)?);
             }
             if let Some(Some(relay)) = relays.get_mut(name) {
@@ -80,7 +81,7 @@ impl RelaySelector {
 pub(super) fn list_relay_pins(pin_dir: &Path) -> Result<Vec<PathBuf>> {
     let dir = pin_dir.join(DISPATCHERS_DIR);
     let names = list_pins(&dir)?.into_iter();
-    let names = names.filter(|name| name.starts_with(PIN_PREFIX));
+    let names = names.filter(|name| name.starts_with(PIN_PREFIX) && !name.starts_with(STAGES_PIN_PREFIX));
     Ok(names.map(|name| dir.join(name)).collect())
 }
 
@@ -110,7 +111,6 @@ fn create_relay(
     let mut array = ProgramArray::try_from(Map::ProgramArray(array))
         .map_err(DatapathError::from_map_error(ARRAY_NAME))?;
     for (index, target) in (0..).zip(targets) {
-        load_program(name, target)?;
         let target = target.fd().map_err(load_error(name))?;
         let stored = array.set(index, target, 0);
         stored.map_err(DatapathError::from_map_error(ARRAY_NAME))?;

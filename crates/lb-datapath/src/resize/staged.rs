@@ -8,7 +8,7 @@ use aya::Ebpf;
 use super::{map_copy::MapCopy, raw_map::RawMap};
 use crate::{
     error::{DatapathError, Result},
-    load::{decompress_object, load_object, load_programs},
+    load::{decompress_object, load_object},
     maps::{
         capacity::MapCapacities,
         clock::Clock,
@@ -20,6 +20,7 @@ use crate::{
     },
     options::Options,
     pin_dir::create_private_dir,
+    verify::{list_unloaded_programs, load_programs},
 };
 
 /// The inputs from which [`Self::create_resized_maps_and_load_programs`] creates the resized maps and loads programs for them.
@@ -29,7 +30,7 @@ pub(super) struct ResizePlan {
     pub(crate) current_capacities: MapCapacities,
     pub(crate) new_capacities: MapCapacities,
     pub(crate) flow_tables: Arc<FlowTables>,
-    /// The names of the programs to load.
+    /// The names of the entry programs to load.
     pub(crate) program_names: Vec<String>,
 }
 
@@ -54,7 +55,7 @@ impl ResizePlan {
         let resize_staging_dir = resize_staging_dir(pin_dir);
         create_private_dir(&resize_staging_dir)?;
         let is_staged =
-            |map: &MapSpec| self.current_capacities.get(map) != self.new_capacities.get(map);
+            |map: &MapSpec| map.holds_programs || self.current_capacities.get(map) != self.new_capacities.get(map);
         let find_pin = |map: &MapSpec| match is_staged(map) {
             true => resize_staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),
@@ -83,11 +84,9 @@ impl ResizePlan {
         }
         // The first pass comes before the verification, during which a full LRU map loses entries.
         copies.copy_all_changes(false)?;
-        load_programs(
-            &mut ebpf,
-            &self.program_names,
-            self.options.max_loader_threads,
-        )?;
+        let names = Vec::from_iter(self.program_names.iter().map(String::as_str));
+        let names = list_unloaded_programs(&ebpf, &names);
+        load_programs(&mut ebpf, pin_dir, &names, self.options.max_loader_threads)?;
         copies.copy_all_changes(false)?;
         // A flood makes the table grow, and a client whose dropped SYN is forgotten needs a third one.
         let dropped_syns = &table::DROPPED_SYNS;

@@ -3,10 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use aya::{
-    Ebpf,
-    programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult},
-};
+use aya::programs::{ProgramFd, SchedClassifier, TestRun, TestRunOptions, TestRunResult, Xdp};
 use etherparse::{IpNumber, PacketBuilder};
 use lb_common::{Backend, DryRunTrace, Hook, Protocol, Tuple, Verdict, trace::DRY_RUN_IFINDEX_BIT};
 use lb_model::format_error_chain;
@@ -16,7 +13,7 @@ use crate::{
     error::{DatapathError, Result},
     kernel::syscall::repeat_interrupted_call,
     load::{
-        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, find_program, load_error, load_xdp_program,
+        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP,
     },
 };
 
@@ -104,7 +101,7 @@ impl Datapath {
     /// TC ingress makes every dry run. It also has the last word behind XDP, which runs the same stages and leaves
     /// it the packets that it cannot send.
     fn dry_run_and_read_trace(&mut self, frame: &[u8], ifindex: u32) -> Result<DryRunTrace> {
-        let program = load_tc_program(&mut self.links.ebpf, TC_INGRESS)?;
+        let program = self.links.load_program::<SchedClassifier>(TC_INGRESS)?;
         let output = test_run(program, frame, &skb_context(ifindex, DRY_RUN_IFINDEX_BIT));
         let trace = self.services.maps.agent_block.take_trace();
         output.map(|_| trace)
@@ -120,8 +117,8 @@ impl Links {
     /// Fails if the kernel rejects the program.
     pub fn program_fd(&mut self, hook: Hook) -> Result<ProgramFd> {
         let fd = match tc_program_name(hook) {
-            None => load_xdp_program(&mut self.ebpf)?.fd(),
-            Some(name) => load_tc_program(&mut self.ebpf, name)?.fd(),
+            None => self.load_program::<Xdp>(XDP)?.fd(),
+            Some(name) => self.load_program::<SchedClassifier>(name)?.fd(),
         };
         fd.map_err(test_run_error)?
             .try_clone()
@@ -139,11 +136,11 @@ impl Links {
     ) -> Result<ProgTestRunOutput> {
         match tc_program_name(hook) {
             None => {
-                let xdp = load_xdp_program(&mut self.ebpf)?;
+                let xdp = self.load_program::<Xdp>(XDP)?;
                 test_run(xdp, frame, &xdp_context(frame.len() as u32, ifindex))
             }
             Some(name) => {
-                let tc = load_tc_program(&mut self.ebpf, name)?;
+                let tc = self.load_program::<SchedClassifier>(name)?;
                 test_run(tc, frame, &skb_context(ifindex, 0))
             }
         }
@@ -162,7 +159,7 @@ impl Links {
             VethProgram::FromPod => TC_FROM_POD,
             VethProgram::ToPod => TC_TO_POD,
         };
-        let tc = load_tc_program(&mut self.ebpf, name)?;
+        let tc = self.load_program::<SchedClassifier>(name)?;
         test_run(tc, frame, &skb_context(ifindex, ingress_ifindex))
     }
 }
@@ -174,15 +171,6 @@ fn tc_program_name(hook: Hook) -> Option<&'static str> {
         Hook::TcIngress => Some(TC_INGRESS),
         Hook::TcEgress => Some(TC_EGRESS),
     }
-}
-
-/// Returns the TC program `name`, loading it into the kernel on first use.
-fn load_tc_program<'a>(ebpf: &'a mut Ebpf, name: &str) -> Result<&'a mut SchedClassifier> {
-    let program: &mut SchedClassifier = find_program(ebpf, name)?;
-    if program.fd().is_err() {
-        repeat_interrupted_call(|| program.load()).map_err(load_error(name))?;
-    }
-    Ok(program)
 }
 
 fn test_run_error(error: impl std::error::Error) -> DatapathError {

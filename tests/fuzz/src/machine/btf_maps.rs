@@ -83,6 +83,19 @@ empty! {
     pub fn get(&self, _: &lpm_trie::Key<K>) -> Option<&V> { None }
 }
 
+/// Mock of a table of programs.
+pub struct ProgramArray<const N: usize>(UnsafeCell<u8>);
+
+// SAFETY: the contents are never read or written.
+unsafe impl<const N: usize> Sync for ProgramArray<N> {}
+
+impl<const N: usize> ProgramArray<N> {
+    #[allow(clippy::new_without_default)]
+    pub const fn new() -> Self {
+        Self(UnsafeCell::new(0))
+    }
+}
+
 /// Mock of a map of network devices.
 pub struct DevMap<const N: usize>;
 

@@ -195,6 +195,10 @@ pub mod generated {
 
     // The fuzzed stages never call the following helpers.
 
+    pub unsafe fn bpf_tail_call(_: *mut c_void, _: *mut c_void, _: u32) -> c_long {
+        EINVAL
+    }
+
     pub unsafe fn bpf_csum_level(_: *mut __sk_buff, _: u64) -> c_long {
         EINVAL
     }

@@ -1,6 +1,12 @@
 //! Other software removes Naru's TC programs, or ends the chain before them.
 
-use std::{thread::sleep, time::Duration};
+use std::{
+    fs,
+    io::ErrorKind,
+    net::{TcpListener, UdpSocket},
+    thread::sleep,
+    time::Duration,
+};
 
 use aya::{
     Ebpf,
@@ -17,8 +23,8 @@ use crate::support::{
     group::{GroupBuilder, wait_for_stable_owner},
     probe,
     scene::{
-        Scene, VIP, assert_contains_all, cli_json, json_rows, string_field, topology_with_pods,
-        wait_until,
+        CLIENT_ADDRESS, NODE_ADDRESS, Scene, VIP, WAIT_TIMEOUT, assert_contains_all, cli_json,
+        json_rows, string_field, topology_with_pods, wait_until,
     },
 };
 
@@ -100,6 +106,45 @@ fn deleted_filters_return_and_overtake_a_filter_that_ends_the_chain() {
         filters.contains("bytecode") && !filters.contains("naru"),
         "{filters}"
     );
+}
+
+#[test]
+fn filters_that_outlive_all_pins_pass_the_traffic_of_the_host() {
+    let scene = Scene::with_topology(topology_with_pods(1), &CLSACT_ARGS);
+    let client = scene.lab.netns("client");
+    wait_until("the VIP is served", || is_vip_served(client));
+    scene.agent.stop().unwrap();
+    fs::remove_dir_all(scene.agent.pin_dir()).unwrap();
+    // The kernel empties the table of stages from a work queue.
+    let (vip, timeout) = (probe::socket_addr(VIP, 80), Duration::from_millis(500));
+    wait_until("the stages are gone", || {
+        probe::connect_with_timeout(client, 0, vip, timeout).is_err()
+    });
+    let filters = format!("tc filter show dev {UPLINK} ingress");
+    assert_contains_all(&scene.node().run_shell(&filters).unwrap(), &["naru"]);
+
+    let ends = [(client, CLIENT_ADDRESS), (scene.node(), NODE_ADDRESS)];
+    for [(from, from_address), (to, to_address)] in [ends, [ends[1], ends[0]]] {
+        from.run_ip_batch("neigh flush all").unwrap();
+        let listener = to.run_inside(|| TcpListener::bind((to_address, 22)));
+        let _listener = listener.unwrap().unwrap();
+        probe::connect(from, 0, (to_address, 22).into()).unwrap();
+        // The datagram is fragmented.
+        let bind = |address| move || UdpSocket::bind((address, 0)).unwrap();
+        let sender = from.run_inside(bind(from_address)).unwrap();
+        let receiver = to.run_inside(bind(to_address)).unwrap();
+        receiver.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        (sender.send_to(&[0; 4_000], receiver.local_addr().unwrap())).unwrap();
+        assert_eq!(receiver.recv(&mut [0; 8_000]).unwrap(), 4_000);
+        // A closed port answers with an ICMP error.
+        sender.connect((to_address, 9)).unwrap();
+        sender.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+        sender.send(b"?").unwrap();
+        let error = sender.recv(&mut [0; 1]).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::ConnectionRefused);
+    }
+    scene.agent.restart().unwrap();
+    wait_until("the VIP is served again", || is_vip_served(client));
 }
 
 #[test]

@@ -3,6 +3,8 @@
 //!
 //! The instruction set is v3, without the legacy packet loads and without calls of kernel functions.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use aya_obj::generated::{
     BPF_CMPXCHG, BPF_PSEUDO_CALL, BPF_PSEUDO_FUNC, BPF_PSEUDO_MAP_FD, BPF_PSEUDO_MAP_VALUE,
     bpf_func_id,
@@ -25,8 +27,8 @@ pub(crate) struct Instruction {
     pub(super) immediate: i32,
 }
 
-/// A function that carries out the helper with a number.
-type CallHelper<'a> = &'a mut dyn FnMut(u32, [u64; 5]) -> u64;
+/// A function that carries out the helper with a number. `Break` ends the calling function, as a tail call does.
+type CallHelper<'a> = &'a mut dyn FnMut(u32, [u64; 5]) -> ControlFlow<u64, u64>;
 
 impl Instruction {
     pub(super) const fn source(self) -> usize {
@@ -137,7 +139,10 @@ pub(super) unsafe fn run_function(
                 5 if opcode == 0x95 => return registers[0],
                 5 if opcode == 0x85 => {
                     let arguments = *registers[1..].first_chunk().unwrap();
-                    registers[0] = call(code, next, instruction, arguments, call_helper);
+                    match call(code, next, instruction, arguments, call_helper) {
+                        Continue(result) => registers[0] = result,
+                        Break(result) => return result,
+                    }
                 }
                 class => {
                     // A comparison of the lower halves gives the same result in the upper halves.
@@ -157,20 +162,18 @@ unsafe fn call(
     instruction: Instruction,
     arguments: [u64; 5],
     call_helper: CallHelper<'_>,
-) -> u64 {
+) -> ControlFlow<u64, u64> {
     // SAFETY: the verifier has checked the callee with these arguments.
     let mut run = |start, arguments| unsafe { run_function(code, start, arguments, call_helper) };
     if instruction.source() == BPF_PSEUDO_CALL as usize {
-        return run(
-            next.wrapping_add_signed(instruction.immediate as isize),
-            arguments,
-        );
+        let start = next.wrapping_add_signed(instruction.immediate as isize);
+        return Continue(run(start, arguments));
     }
     if instruction.immediate == bpf_func_id::BPF_FUNC_loop as i32 {
         let [count, callback, context, ..] = arguments;
         let count = u64::from(count as u32);
         let last = (0..count).find(|index| run(callback as usize, [*index, context, 0, 0, 0]) != 0);
-        return last.map_or(count, |index| index + 1);
+        return Continue(last.map_or(count, |index| index + 1));
     }
     call_helper(instruction.immediate as u32, arguments)
 }

@@ -2,6 +2,7 @@
 
 use std::{
     net::{Ipv4Addr, SocketAddrV4},
+    ops::ControlFlow::{self, Break, Continue},
     ptr,
     sync::LazyLock,
     time::Duration,
@@ -19,6 +20,7 @@ use crate::kernel::{
 };
 
 const MAX_FRAME_LEN: usize = 1 << 16;
+const MAX_TAIL_CALLS: u32 = 33;
 const JIFFY: Duration = Duration::from_millis(4);
 const TCX_NEXT: i32 = -1;
 const TCX_PASS: i32 = 0;
@@ -55,8 +57,7 @@ struct Run<'a> {
     context: *mut Context,
     is_observation: bool,
     redirect: Verdict,
-    /// The target of a tail call. The callers do nothing after one, so it runs when they have ended.
-    next_program: Option<FileId>,
+    tail_calls: u32,
     /// The `struct bpf_sock` that a lookup has returned.
     socket: [u32; 20],
 }
@@ -92,10 +93,6 @@ impl Kernel {
         program: FileId,
         packet: &mut Packet,
     ) -> (i32, Verdict) {
-        let FileKind::Bpf(BpfObject::Program { code, .. }) = &self.files[program].kind else {
-            panic!("the file is no program");
-        };
-        let code = code.clone();
         packet.context.protocol = u16::from_ne_bytes([packet.frame[12], packet.frame[13]]).into();
         let mut run = Run {
             kernel: self,
@@ -103,28 +100,48 @@ impl Kernel {
             context: &raw mut packet.context,
             is_observation: packet.is_observation,
             redirect: Verdict::Drop,
-            next_program: None,
+            tail_calls: 0,
             socket: [0; 20],
         };
         run.replace_frame(&packet.frame);
-        let arguments = [run.context as u64, 0, 0, 0, 0];
-        // SAFETY: the program expects a context, and the verifier checks the arguments of its helpers.
-        let result = unsafe {
-            run_function(&code, 0, arguments, &mut |number, arguments| {
-                let result =
-                    run.call_helper(std::mem::transmute::<u32, bpf_func_id>(number), arguments);
-                result.unwrap_or_else(|errno| -(errno as i64) as u64)
-            })
-        };
+        let result = run.run_program(program);
         run.frame().clone_into(&mut packet.frame);
-        match run.next_program {
-            Some(program) => self.run_program(host, program, packet),
-            None => (result as i32, run.redirect),
-        }
+        (result as i32, run.redirect)
     }
 }
 
 impl Run<'_> {
+    fn run_program(&mut self, program: FileId) -> u64 {
+        let FileKind::Bpf(BpfObject::Program { code, .. }) = &self.kernel.files[program].kind else {
+            panic!("the file is no program");
+        };
+        let (code, arguments) = (code.clone(), [self.context as u64, 0, 0, 0, 0]);
+        // SAFETY: the program expects a context, and the verifier checks the arguments of its helpers.
+        unsafe {
+            run_function(&code, 0, arguments, &mut |number, arguments| {
+                match std::mem::transmute::<u32, bpf_func_id>(number) {
+                    bpf_func_id::BPF_FUNC_tail_call => self.make_tail_call(arguments),
+                    helper => {
+                        let result = self.call_helper(helper, arguments);
+                        Continue(result.unwrap_or_else(|errno| -(errno as i64) as u64))
+                    }
+                }
+            })
+        }
+    }
+
+    /// Runs the target of a tail call, whose result ends the calling function.
+    fn make_tail_call(&mut self, [_, table, index, ..]: [u64; 5]) -> ControlFlow<u64, u64> {
+        self.tail_calls += 1;
+        assert!(self.tail_calls <= MAX_TAIL_CALLS);
+        let target = (self.kernel.map(table as FileId)).look_up(&(index as u32).to_ne_bytes());
+        // SAFETY: the values of an array of programs have four bytes.
+        match target.map(|target| unsafe { *target.cast::<u32>() }) {
+            None | Some(0) => Continue(0),
+            Some(program) => Break(self.run_program(program as FileId)),
+        }
+    }
+
     fn context(&mut self) -> &mut Context {
         // SAFETY: the context outlives the run, and the program does not continue meanwhile.
         unsafe { &mut *self.context }
@@ -176,12 +193,6 @@ impl Run<'_> {
                         map.update(key, borrow(third, map.definition.value_size.into()), fourth)?;
                     }
                 }
-            }
-            BPF_FUNC_tail_call => {
-                let array = self.kernel.map(second as FileId);
-                let target = array.look_up(&(third as u32).to_ne_bytes());
-                // SAFETY: the values of an array of programs have four bytes.
-                self.next_program = target.map(|target| unsafe { *target.cast::<u32>() } as FileId);
             }
             BPF_FUNC_ringbuf_output if self.is_observation => {}
             BPF_FUNC_ringbuf_output => {
