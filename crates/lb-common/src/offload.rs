@@ -48,6 +48,10 @@ pub const LEN: usize = 1 << 16;
 /// let a flow bypass the host's network stack.
 const BUSY_FLOW_PACKETS: u64 = 16;
 
+/// Number of packets in each direction of a connection between two pods for which no path is learned. Most connections
+/// end before.
+const YOUNG_FLOW_PACKETS: u64 = 4;
+
 /// Returns the generation for the paths of packets from the pod's veth `ifindex`. They then apply to no packet from
 /// another interface, which may have the same tuple if a pod routes for others.
 #[inline(always)]
@@ -95,6 +99,29 @@ impl StackBypassEntry {
         Self::new(key, self.words).torn_write_checksum == self.torn_write_checksum
     }
 
+    /// Returns whether the entry only counts the packets of the flow `key`, for which nothing has been learned yet.
+    #[inline(always)]
+    const fn is_counting(self, key: u64) -> bool {
+        let [_, b, c] = self.words;
+        self.belongs_to_flow(key) & (c | Self::BYPASS_ALLOWED.get(b) == 0)
+    }
+
+    /// Returns the entry that counts another packet of the flow `key`, or `None` once the flow has had
+    /// [`YOUNG_FLOW_PACKETS`].
+    #[inline(always)]
+    pub const fn count_packet_if_flow_is_young(self, key: u64) -> Option<Self> {
+        let count = match self.belongs_to_flow(key) {
+            false => 0,
+            true if self.is_counting(key) => Self::PACKET_COUNT.get(self.words[1]),
+            true => return None,
+        };
+        if count >= YOUNG_FLOW_PACKETS {
+            return None;
+        }
+        let counted = Self::PACKET_COUNT.with_value(0, count + 1);
+        Some(Self::new(key, [0, counted, 0]))
+    }
+
     /// Returns the cached egress interface and MAC addresses for a packet of `len` bytes in the flow
     /// `key`. Returns `None` unless the flow is allowed to bypass the host's stack, and the stack has
     /// sent a packet at least as long in this cache `generation` (see
@@ -134,10 +161,11 @@ impl StackBypassEntry {
     ) -> StackBypassUpdate {
         let [a, b, c] = self.words;
         let is_same_flow = self.belongs_to_flow(key);
-        let is_current = is_same_flow && Self::GENERATION.get(c) as u32 == generation;
+        let is_current = is_same_flow && Self::GENERATION.get(c) as u32 == generation && c != 0;
         let approved = preapproved || is_same_flow && Self::BYPASS_ALLOWED.is_nonzero(b);
         let (count, longest) = match is_current {
             true => (Self::PACKET_COUNT.get(b), Self::PACKET_LEN.get(a)),
+            false if self.is_counting(key) => (Self::PACKET_COUNT.get(b), 0),
             false => (0, 0),
         };
         let len = observed.len as u64;
@@ -274,6 +302,26 @@ mod tests {
                 .new_entry
                 .is_some()
         );
+    }
+
+    #[test]
+    fn a_flow_between_pods_is_learned_after_its_first_packets_which_count_towards_the_request() {
+        let (mut entry, mut learned_packets) = (StackBypassEntry::default(), 0);
+        let asking_packet = (1..100).find(|_| match entry.count_packet_if_flow_is_young(KEY) {
+            Some(counted) => {
+                entry = counted;
+                false
+            }
+            None => {
+                let update = entry.update_for_observed_egress_path(KEY, 9, &OBSERVED_PATH, false);
+                (entry, learned_packets) = (update.new_entry.unwrap_or(entry), learned_packets + 1);
+                update.ask_agent_to_allow_bypass
+            }
+        });
+        assert_eq!(asking_packet, Some(BUSY_FLOW_PACKETS));
+        assert_eq!(learned_packets, BUSY_FLOW_PACKETS - YOUNG_FLOW_PACKETS);
+        let approved = StackBypassEntry::new_with_bypass_allowed(KEY);
+        assert_eq!(approved.count_packet_if_flow_is_young(KEY), None);
     }
 
     #[test]

@@ -97,6 +97,17 @@ fn prefetch_likely_reverse_nat_data(key: &HashedTuple, bucket: u32) {
     }
 }
 
+/// Prefetches into the CPU cache the buckets of both tables in which a tuple will probably not be found, so that the
+/// four cache misses overlap.
+#[inline(always)]
+pub fn prefetch_for_unknown_tuple(tuple: &Tuple) {
+    let (flow, reply) = (table::flow_key(tuple), table::reply_key(tuple));
+    table::prefetch_bucket(&FLOWS, flow.first_bucket);
+    table::prefetch_bucket(&FLOWS, flow.second_bucket);
+    table::prefetch_bucket(&REPLIES, reply.first_bucket);
+    table::prefetch_bucket(&REPLIES, reply.second_bucket);
+}
+
 /// Prefetches into the CPU cache the table memory needed to insert a flow with the tuple `client`
 /// before NAT and [`Scratch::translated`] after NAT. The insertion would otherwise wait for three cache
 /// misses, one after the other. The buckets in `FLOWS` are already cached from the preceding lookup.

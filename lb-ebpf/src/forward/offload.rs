@@ -40,7 +40,7 @@ pub fn may_pod_bypass_stack(ctx: Context<'_>) -> bool {
 /// Returns the hash of a tuple and a pointer to its bypass entry. Each direction of a flow
 /// has its own entry.
 #[inline(always)]
-fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *const StackBypassEntry)> {
+pub fn locate_bypass_cache_entry(tuple: &Tuple) -> Option<(u64, *const StackBypassEntry)> {
     let key = hash::tuple_hash(tuple, HASH_SECRET.get(0).copied()?);
     let index = hash::reduce_to_range(key, offload::LEN as u32);
     Some((
@@ -66,16 +66,7 @@ pub fn lookup_next_hop_for_stack_bypass(
     if !is_host_stack_bypass_enabled() || packet.changes_tcp_state() {
         return None;
     }
-    lookup_path(ctx, packet, next_hop_cache::next_hop_cache_generation())
-}
-
-/// Returns the path of a packet, if [`learn_path`] has cached it in this `generation`.
-#[inline(always)]
-pub fn lookup_path(
-    ctx: Context<'_>,
-    packet: &FastPathPacket,
-    generation: u32,
-) -> Option<EgressPath> {
+    let generation = next_hop_cache::next_hop_cache_generation();
     let (key, entry_ptr) = locate_bypass_cache_entry(&packet.tuple)?;
     // SAFETY: the pointer is to a map value, and the entry's check word detects a torn read.
     let cached = unsafe { entry_ptr.read_volatile() };

@@ -37,6 +37,8 @@ pub enum NatNeed {
     AtOtherPod,
     /// The packet may need NAT on this veth.
     Possible,
+    /// The packet matches a fingerprint in `FLOWS`, so it is no reply to an outside client.
+    AsRequest,
 }
 
 impl NatNeed {
@@ -55,10 +57,13 @@ impl NatNeed {
 pub fn find_nat_need_of_packet_from_pod(ctx: Context<'_>, packet: &FastPathPacket) -> NatNeed {
     let tuple = &packet.tuple;
     let may_start_flow = !packet.is_tcp() || packet.is_initial_syn();
-    if table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket)
-        .is_some()
-    {
-        return NatNeed::Possible;
+    if packet.is_initial_syn() {
+        entry::prefetch_for_unknown_tuple(tuple);
+    }
+    // A miss reads two buckets that no other packet of the connection needs, so the likelier table comes first.
+    let is_likely_reply = !may_start_flow && tuple.src_port.get() < tuple.dst_port.get();
+    if !is_likely_reply && has_flow_entry(tuple) {
+        return NatNeed::AsRequest;
     }
     if let Some(reply) = entry::find_reply_entry_with_prefetch(tuple, Prefetch::FirstBucket) {
         let (origin, _) =
@@ -70,6 +75,9 @@ pub fn find_nat_need_of_packet_from_pod(ctx: Context<'_>, packet: &FastPathPacke
         } else {
             NatNeed::Possible
         };
+    }
+    if is_likely_reply && has_flow_entry(tuple) {
+        return NatNeed::AsRequest;
     }
     NatNeed::possible_if(match may_start_flow {
         false => forgotten::has_untranslated_segment(tuple),
@@ -86,6 +94,12 @@ pub fn find_nat_need_of_packet_from_pod(ctx: Context<'_>, packet: &FastPathPacke
 #[inline(always)]
 pub fn find_nat_need_of_packet_to_pod(_ctx: Context<'_>, packet: &FastPathPacket) -> NatNeed {
     NatNeed::possible_if(has_reply_entry(&packet.tuple))
+}
+
+#[inline(always)]
+fn has_flow_entry(tuple: &Tuple) -> bool {
+    table::find_entry_with_prefetch(&FLOWS, &table::flow_key(tuple), Prefetch::FirstBucket)
+        .is_some()
 }
 
 #[inline(always)]

@@ -70,9 +70,9 @@ pub enum TcIndexFlag {
     Question = firewall::TC_INDEX_FLAG as isize,
     /// The fast path of TC ingress has forwarded this packet, so TC egress has nothing to do.
     FastForwarded = 1 << 9,
-    /// TC ingress has already translated this packet's destination to a local backend. While the
-    /// program is being moved between clsact and TCX, it runs twice for each packet. The second run
-    /// must not mistake the packet for one that the client has addressed to the pod IP.
+    /// A client has sent this packet, and its destination is already translated to a local backend. The program on that
+    /// backend's veth then need not look for a reply. While TC ingress is being moved between clsact and TCX, it runs
+    /// twice for each packet, and the second run must not mistake the packet for one that is addressed to the pod IP.
     Translated = 1 << 8,
     /// The node has forwarded this packet into the veth pair for its own traffic, from an interface
     /// that may lead to a pod.

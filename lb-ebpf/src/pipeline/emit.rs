@@ -76,7 +76,9 @@ pub fn execute_plan<F: Frame>(
                 return Ok(plan.verdict);
             }
             if !decrement_ttl {
-                if F::HOOK == Hook::TcIngress {
+                if F::HOOK == Hook::TcIngress
+                    && matches!(plan.verdict, Verdict::ForwardLocal | Verdict::FirewallAsked)
+                {
                     frame.context().add_tc_index_flag(TcIndexFlag::Translated);
                 }
                 *action = F::PASS;

@@ -97,8 +97,8 @@ veth_stage!(
 );
 veth_stage!(
     find_bypass = function naru_veth_find_bypass,
-    |_permit, frame, _headers, scratch| {
-        bypass::find_path(frame.context(), scratch)
+    |permit, frame, headers, scratch| {
+        bypass::find_path(permit, frame.context(), headers, scratch)
             .ok_or(Verdict::NotOurs)
             .map(|()| SlowPathStep::RewriteAndPass.into_intermediate_plan())
     }
@@ -194,7 +194,7 @@ pub fn translate_packet_from_pod_or_node(permit: WritePermit, frame: &mut VethFr
     // uninitialised.
     let mut action = VethFrame::DROP;
     match parse_if_unparsed(frame, remaining_work)
-        .and_then(|()| plan_and_send_packet(permit, frame, origin, &mut action))
+        .and_then(|()| plan_and_send_packet(permit, frame, origin, remaining_work, &mut action))
     {
         Ok(()) => action,
         Err(verdict) if verdict.fate() != PacketAction::Pass => {
@@ -218,6 +218,8 @@ fn pass_question_of_container(permit: WritePermit, mut ctx: Context<'_>) -> i32 
 /// the reply must take the host stack.
 #[inline(always)]
 fn redirect_reply_to_pod(permit: WritePermit, frame: &mut VethFrame) -> Result<i32, Verdict> {
+    let Workspace { headers, scratch } = Workspace::for_hook(permit, HOOK)?;
+    scratch.translated = headers.tuple.copy_by_words();
     find_bypass(permit, frame.context())?;
     let plan = lookup_reply_to_other_pod(permit, frame.context())?;
     rewrite_packet(permit, frame, plan)?;
@@ -241,6 +243,7 @@ fn plan_and_send_packet(
     permit: WritePermit,
     frame: &mut VethFrame,
     origin: FlowOrigin,
+    parsed_as: PodFastPathOutcome,
     action: &mut i32,
 ) -> Result<(), Verdict> {
     Workspace::for_hook(permit, HOOK)?
@@ -281,10 +284,13 @@ fn plan_and_send_packet(
         {
             VethFrame::PASS
         }
-        _ if find_bypass(permit, frame.context()).is_ok() => {
+        _ if parsed_as == PodFastPathOutcome::Request && find_bypass(permit, frame.context()).is_ok() => {
             naru_veth_deliver_by_bypass(permit, frame.context().raw.cast())
         }
-        _ => bridge_to_backend(permit, frame.context()).map(|_| VethFrame::PASS)?,
+        _ => {
+            frame.context().add_tc_index_flag(TcIndexFlag::Translated);
+            bridge_to_backend(permit, frame.context()).map(|_| VethFrame::PASS)?
+        }
     };
     Ok(())
 }
@@ -388,6 +394,11 @@ pub fn translate_packet_to_pod(permit: WritePermit, frame: &mut VethFrame) -> Op
     if frame.context().has_tc_index_flag(TcIndexFlag::BetweenPods) {
         // A packet without a path only keeps taking the stack.
         let _ = learn_bypass(permit, frame.context());
+    }
+    if frame.context().has_tc_index_flag(TcIndexFlag::Translated) {
+        // A client's packet needs no reverse NAT. The flag would survive the veth, and a tunnel in the pod.
+        frame.context().clear_tc_index_flag(TcIndexFlag::Translated);
+        return None;
     }
     let remaining_work = pod_fast_path::classify_packet_to_pod(permit, frame.context());
     if remaining_work == PodFastPathOutcome::Pass {
@@ -516,7 +527,7 @@ fn parse_if_unparsed(
 ) -> Result<(), Verdict> {
     match remaining_work {
         PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
-        PodFastPathOutcome::Parsed | PodFastPathOutcome::ReplyToPod => Ok(()),
+        PodFastPathOutcome::Parsed | PodFastPathOutcome::ReplyToPod | PodFastPathOutcome::Request => Ok(()),
         PodFastPathOutcome::Unparsed => pull_and_parse_headers(frame),
     }
 }

@@ -46,6 +46,8 @@ pub enum PodFastPathOutcome {
     Unparsed,
     /// The packet is a reply to another pod, and may bypass the host stack. Its headers are already parsed.
     ReplyToPod,
+    /// The packet is probably a client's, of a known flow. Its headers are already parsed.
+    Request,
 }
 
 impl PodFastPathOutcome {
@@ -56,6 +58,7 @@ impl PodFastPathOutcome {
             1 => Self::Untranslated,
             2 => Self::Parsed,
             4 => Self::ReplyToPod,
+            5 => Self::Request,
             _ => Self::Unparsed,
         }
     }
@@ -141,8 +144,8 @@ fn classify_pod_packet<'a>(
         return PodFastPathOutcome::Pass;
     }
     let need = find_nat_need(ctx, &packet);
-    let may_bypass = need == NatNeed::AtOtherPod && bypass::is_eligible(&packet);
-    if need != NatNeed::Possible && !may_bypass {
+    let may_bypass = need == NatNeed::AtOtherPod && bypass::is_eligible(packet.tuple.protocol, packet.tcp_flags);
+    if matches!(need, NatNeed::None | NatNeed::AtOtherPod) && !may_bypass {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
             slot.cache_pass_through(permit, pass_kind);
         }
@@ -153,9 +156,10 @@ fn classify_pod_packet<'a>(
     };
     packet.copy_to_headers(headers);
     (headers.payload_kind, headers.tos) = (PayloadKind::Ports, packet.tos);
-    match may_bypass {
-        true => PodFastPathOutcome::ReplyToPod,
-        false => PodFastPathOutcome::Parsed,
+    match need {
+        NatNeed::AtOtherPod => PodFastPathOutcome::ReplyToPod,
+        NatNeed::AsRequest => PodFastPathOutcome::Request,
+        NatNeed::None | NatNeed::Possible => PodFastPathOutcome::Parsed,
     }
 }
 
