@@ -108,6 +108,8 @@ struct UnansweredProbes {
     pending_probe_send_time_and_timeout: Option<(Instant, Duration)>,
     time_without_answer: Duration,
     missed_probe_count: u32,
+    /// Whether the next or the pending probe is only a regular one of a target that has answered the last.
+    is_routine: bool,
 }
 
 // === impl FailureDetector ===
@@ -193,7 +195,7 @@ impl FailureDetector {
         }
     }
 
-    /// Lets a ping from a watched owner stand in for this node's next one, so that two owners who watch each other
+    /// Lets a ping from a regularly pinged peer stand in for this node's next one, so that two nodes who watch each other
     /// need only one exchange. The ping must echo a datagram of the last interval, which proves both directions.
     pub(super) fn record_ping_from_peer(
         &mut self,
@@ -202,17 +204,25 @@ impl FailureDetector {
         now: Instant,
     ) {
         let slack = self.heartbeat_interval / HEARTBEAT_SLACK_DIVISOR;
-        if let Some(peer) = self.peers.get_mut(&sender)
-            && (peer.status, peer.ping_reason) == (PeerStatus::Live, Some(PingReason::Owner))
-            && peer
-                .agent_probes
-                .pending_probe_send_time_and_timeout
-                .is_none()
-            && !peer.agent_probes.is_due(now)
-            && echo_age <= self.heartbeat_interval + slack
+        let next_ping_due_in = self.heartbeat_interval + slack;
+        let Some(peer) = self.peers.get_mut(&sender) else {
+            return;
+        };
+        let (wait, silence) = match peer.ping_reason {
+            Some(PingReason::Owner) => (next_ping_due_in, slack),
+            // On average, a neighbour's failure comes half an interval before the next ping.
+            Some(PingReason::RingNeighbour) => (SLOW_PING_INTERVAL / 2, Duration::ZERO),
+            None => return,
+        };
+        let pings = &mut peer.agent_probes;
+        if peer.status == PeerStatus::Live
+            && pings.pending_probe_send_time_and_timeout.is_none()
+            && !pings.is_due(now)
+            && echo_age <= next_ping_due_in
+            && wait >= next_ping_due_in
         {
-            peer.agent_probes.next_probe_at = Some(now + self.heartbeat_interval + slack);
-            peer.agent_probes.time_without_answer = slack;
+            (pings.next_probe_at, pings.time_without_answer) = (Some(now + wait), silence);
+            pings.is_routine = false;
         }
     }
 
@@ -239,6 +249,7 @@ impl FailureDetector {
         };
         peer.agent_probes = UnansweredProbes {
             next_probe_at,
+            is_routine: next_probe_at.is_some(),
             ..UnansweredProbes::default()
         };
         peer.kernel_probes = UnansweredProbes::default();
@@ -270,6 +281,13 @@ impl FailureDetector {
         }
     }
 
+    /// Returns whether the answer to some ping should be read as soon as it arrives. Any other only confirms what is known,
+    /// and may wait until its ping times out.
+    pub(super) fn awaits_news_from_an_answer(&self) -> bool {
+        let mut pings = self.peers.values().map(|peer| &peer.agent_probes);
+        pings.any(|ping| !ping.is_routine && ping.pending_probe_send_time_and_timeout.is_some())
+    }
+
     /// Returns the earliest time at which a ping or a kernel probe of any peer is due.
     pub(super) fn next_probe_time(&self) -> Option<Instant> {
         let peers = self.peers.values();
@@ -299,6 +317,7 @@ impl FailureDetector {
     /// Counts the probes that have timed out, updates each peer's status, and returns the probes and
     /// failure reports to send. The caller must first have recorded all answers that have arrived.
     pub(super) fn poll_probes(&mut self, now: Instant) -> Vec<ProbeOrFailureReport> {
+        self.align_routine_pings(now);
         let absent_interval = self.unresponsive_peer_probe_interval();
         let mut probes = Vec::new();
         let mut has_live_peer_gone_down = false;
@@ -367,6 +386,25 @@ impl FailureDetector {
         probes
     }
 
+    /// Brings the routine pings of the next heartbeat interval forward if one is due, so that all share one wake-up from
+    /// then on.
+    fn align_routine_pings(&mut self, now: Instant) {
+        let is_due = |peer: &Peer| peer.agent_probes.is_routine && peer.agent_probes.is_due(now);
+        if !self.peers.values().any(is_due) {
+            return;
+        }
+        // A ping that is due with the next heartbeat stays there.
+        let slack = self.heartbeat_interval / HEARTBEAT_SLACK_DIVISOR;
+        for pings in self.peers.values_mut().map(|peer| &mut peer.agent_probes) {
+            if pings.is_routine
+                && pings.pending_probe_send_time_and_timeout.is_none()
+                && pings.is_due(now + self.heartbeat_interval - slack)
+            {
+                pings.next_probe_at = Some(now);
+            }
+        }
+    }
+
     /// Returns whether this node seems to be isolated: a peer has missed several pings, and no datagram
     /// has arrived from any member for [`NODE_TIMEOUT`]. An isolated node gets no failure reports from
     /// others, so it must ping all peers itself.
@@ -421,6 +459,7 @@ impl Peer {
 impl UnansweredProbes {
     /// Schedules a probe for now, unless one awaits its answer.
     fn start_probing(&mut self, now: Instant) {
+        self.is_routine = false;
         if self.pending_probe_send_time_and_timeout.is_none() {
             (self.next_probe_at, self.time_without_answer) = (Some(now), Duration::ZERO);
         }
@@ -438,6 +477,7 @@ impl UnansweredProbes {
         {
             self.time_without_answer += wait.min(now - sent_at);
             self.missed_probe_count = self.missed_probe_count.saturating_add(1);
+            self.is_routine = false;
         }
         self.is_due(now)
     }

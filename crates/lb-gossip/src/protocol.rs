@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{SocketAddr, UdpSocket},
+    net::SocketAddr,
     sync::Arc,
 };
 
@@ -17,18 +17,21 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::{
     detector::{FailureDetector, PeerStatus, ProbeOrFailureReport},
-    options::{LiveSettings, MembershipError, Options},
+    options::{LiveSettings, MAX_MEMBERS, MembershipError, Options},
     pace::GossipRoundSchedule,
     replica::{self, ChitchatInstance},
     roster::{Roster, RosterChange},
-    socket::{self, AuthenticatedMessage, GossipCounters, GossipSocket},
+    socket::{self, AuthenticatedMessage, BoundSockets, GossipCounters, GossipSocket, Queue},
     wire::{FailureDetectorMessage, Message, PingResponder},
 };
 
 /// Maximum length of the payload of a [`PeerMessage`], which then fits into the minimum IPv6 MTU.
 pub const MAX_PEER_PAYLOAD_LEN: usize = 1100;
-/// Maximum number of datagrams handled before timers are checked again.
-const MAX_DATAGRAMS_PER_BATCH: usize = 512;
+/// Maximum number of answers to pings that are handled before timers are checked again. Each member may have sent two.
+const MAX_ANSWERS_PER_BATCH: usize = 2 * MAX_MEMBERS;
+/// Maximum number of other datagrams that are handled before the answers and the timers are checked again. It is below
+/// the size of the anti-replay window, which must still reach back to a queued answer.
+const MAX_DATAGRAMS_PER_BATCH: usize = 64;
 /// Number of members that are asked to ping a peer that does not answer.
 const INDIRECT_PINGS: usize = 2;
 /// Number of random peers with which this node gossips immediately after its own state has changed.
@@ -49,7 +52,7 @@ pub struct PeerMessage {
 /// A bound gossip socket, and this node's chitchat ID (name, generation and address) for that socket's
 /// address.
 pub(super) struct BoundSocketAndMemberId {
-    socket: UdpSocket,
+    socket: BoundSockets,
     id: ChitchatId,
 }
 
@@ -69,7 +72,7 @@ pub(super) struct Protocol {
     members: BTreeMap<String, Member>,
     messages_from_peers: mpsc::Sender<PeerMessage>,
     seeds_contacted_at: Option<Instant>,
-    /// Whether the last read of the socket stopped at [`MAX_DATAGRAMS_PER_BATCH`], so that more
+    /// Whether the last read of a socket stopped at the end of its batch, so that more
     /// datagrams may be queued.
     has_queued_datagrams: bool,
     has_unread_chitchat_changes: bool,
@@ -83,10 +86,11 @@ impl BoundSocketAndMemberId {
         options: &Options,
         address: SocketAddr,
     ) -> Result<Self, MembershipError> {
-        let socket = socket::bind_udp_socket(address).map_err(|error| MembershipError::Socket {
-            address,
-            reason: error.to_string(),
-        })?;
+        let socket =
+            socket::bind_udp_sockets(address).map_err(|error| MembershipError::Socket {
+                address,
+                reason: error.to_string(),
+            })?;
         let generation = replica::advance_generation(&options.state_dir);
         let id = ChitchatId::new(options.node_name.clone(), generation, address);
         Ok(Self { socket, id })
@@ -155,6 +159,7 @@ impl Protocol {
                 self.send_queued_gossip();
             }
             ready = self.socket.wait_for_datagram() => ready?,
+            ready = self.socket.wait_for_answer(), if self.detector.awaits_news_from_an_answer() => ready?,
         }
         Ok(())
     }
@@ -182,7 +187,13 @@ impl Protocol {
     ) -> Result<(), MembershipError> {
         // The time is taken first, so that every answer that has arrived by then is counted.
         let now = Instant::now();
-        self.receive_datagrams(now).await?;
+        let has_more_answers = self
+            .receive_batch(Queue::Answers, MAX_ANSWERS_PER_BATCH, now)
+            .await?;
+        let has_more_datagrams = self
+            .receive_batch(Queue::Main, MAX_DATAGRAMS_PER_BATCH, now)
+            .await?;
+        self.has_queued_datagrams = has_more_answers || has_more_datagrams;
         self.import_chitchat_state(now).await;
         if self.detector.is_probe_timeout_due(now) {
             let responders = self.host_prober.drain_hosts_that_replied();
@@ -210,21 +221,23 @@ impl Protocol {
         Ok(())
     }
 
-    async fn receive_datagrams(&mut self, now: Instant) -> Result<(), MembershipError> {
-        self.has_queued_datagrams = true;
-        for _ in 0..MAX_DATAGRAMS_PER_BATCH {
-            match self.socket.receive_message() {
+    /// Handles up to `limit` datagrams of `queue`, and returns whether more may be left.
+    async fn receive_batch(
+        &mut self,
+        queue: Queue,
+        limit: usize,
+        now: Instant,
+    ) -> Result<bool, MembershipError> {
+        for _ in 0..limit {
+            match self.socket.receive_message(queue) {
                 Ok(Some(received)) => self.handle_message(received, now).await?,
                 Ok(None) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.has_queued_datagrams = false;
-                    break;
-                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 // An error of a UDP socket refers to an earlier datagram, or to a lack of memory.
                 Err(error) => tracing::debug!(%error, "receiving gossip"),
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     async fn handle_message(

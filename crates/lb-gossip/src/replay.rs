@@ -30,43 +30,40 @@ const WINDOW_LEN: usize = 128;
 /// because each start gives the sender's clock a new random origin.
 const MAX_REORDERING_MICROS: u64 = 1_000_000;
 
-/// The anti-replay window of one sender: the echoed timestamp and the send time of each of its latest
-/// accepted datagrams. Never empty.
-struct AntiReplayWindow(BTreeSet<(u64, u64)>);
+/// The echoed timestamp and the send time of a datagram.
+type TimePair = (u64, u64);
 
-/// The result of the replay check for a datagram that has passed it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct AcceptedDatagram {
-    /// The age of this agent's own timestamp that the received datagram echoes. The received datagram
-    /// cannot be older than that.
-    pub(super) echoed_timestamp_age: Duration,
-    /// Whether a later datagram of the sender has arrived before this one.
-    pub(super) is_out_of_order: bool,
+/// The anti-replay window of one sender.
+#[derive(Default)]
+struct AntiReplayWindow {
+    /// The sender's latest accepted datagrams. Never empty.
+    pairs: BTreeSet<TimePair>,
+    /// The latest of the datagrams that must keep their order.
+    latest_ordered: TimePair,
 }
 
 impl AntiReplayWindow {
-    fn latest_echo_and_send_time(&self) -> (u64, u64) {
-        self.0.last().copied().unwrap_or_default()
+    fn latest_echo_and_send_time(&self) -> TimePair {
+        self.pairs.last().copied().unwrap_or_default()
     }
 
-    /// Adds a datagram to the window, and returns whether it has arrived out of order. Returns `None`
-    /// if it may be a replay.
-    fn insert_if_new(&mut self, pair @ (_, sent_at): (u64, u64)) -> Option<bool> {
+    /// Adds a datagram to the window. Returns `None` if it may be a replay.
+    fn insert_if_new(&mut self, pair @ (_, sent_at): TimePair) -> Option<()> {
         let (is_out_of_order, (_, latest_sent_at)) = (
             pair <= self.latest_echo_and_send_time(),
             self.latest_echo_and_send_time(),
         );
-        let is_forgotten = self.0.len() == WINDOW_LEN && self.0.first() > Some(&pair);
+        let is_forgotten = self.pairs.len() == WINDOW_LEN && self.pairs.first() > Some(&pair);
         if is_forgotten
             || is_out_of_order && sent_at.abs_diff(latest_sent_at) > MAX_REORDERING_MICROS
-            || !self.0.insert(pair)
+            || !self.pairs.insert(pair)
         {
             return None;
         }
-        if self.0.len() > WINDOW_LEN {
-            self.0.pop_first();
+        if self.pairs.len() > WINDOW_LEN {
+            self.pairs.pop_first();
         }
-        Some(is_out_of_order)
+        Some(())
     }
 }
 
@@ -104,12 +101,9 @@ impl ReplayGuard {
         }
     }
 
-    /// Runs the replay check on a datagram's trailer, and remembers the datagram if it passes. Returns
-    /// `None` for a replay, and if the trailer echoes no recent timestamp of this agent.
-    pub(super) fn accept_trailer(
-        &mut self,
-        trailer: AntiReplayTrailer,
-    ) -> Option<AcceptedDatagram> {
+    /// Runs the replay check on a datagram's trailer, and remembers the datagram if it passes. Returns the age of this
+    /// agent's timestamp that it echoes, or `None` for a replay, and if that timestamp is not recent.
+    pub(super) fn accept_trailer(&mut self, trailer: AntiReplayTrailer) -> Option<Duration> {
         let now = self.read_clock();
         let age_of = |echo: u64| Some(Duration::from_micros(now.checked_sub(echo)?));
         let is_recent = |echo: u64| age_of(echo).is_some_and(|age| age < MAX_ECHO_AGE);
@@ -122,13 +116,17 @@ impl ReplayGuard {
             self.windows
                 .retain(|_, window| is_recent(window.latest_echo_and_send_time().0));
         }
-        let window = self
-            .windows
-            .entry(trailer.sender)
-            .or_insert(AntiReplayWindow(BTreeSet::new()));
-        Some(AcceptedDatagram {
-            is_out_of_order: window.insert_if_new((trailer.echoed_timestamp, trailer.sent_at))?,
-            echoed_timestamp_age: age_of(trailer.echoed_timestamp)?,
+        let window = self.windows.entry(trailer.sender).or_default();
+        window.insert_if_new((trailer.echoed_timestamp, trailer.sent_at))?;
+        age_of(trailer.echoed_timestamp)
+    }
+
+    /// Returns whether an accepted datagram was sent after all those for which this has been called before.
+    pub(super) fn accept_in_order(&mut self, trailer: AntiReplayTrailer) -> bool {
+        let pair = (trailer.echoed_timestamp, trailer.sent_at);
+        self.windows.get_mut(&trailer.sender).is_some_and(|window| {
+            window.latest_ordered = window.latest_ordered.max(pair);
+            window.latest_ordered == pair
         })
     }
 
@@ -177,10 +175,11 @@ mod tests {
             .map(|_| a.make_trailer(b.local_address))
             .collect();
         for (position, trailer) in sent[1..].iter().rev().enumerate() {
-            assert_eq!(
-                b.accept_trailer(*trailer).unwrap().is_out_of_order,
-                position > 0
-            );
+            assert!(b.accept_trailer(*trailer).is_some());
+            // The first one is an answer to a ping, which may overtake the agent's messages.
+            if position > 0 {
+                assert_eq!(b.accept_in_order(*trailer), position == 1);
+            }
         }
         for trailer in sent {
             assert_eq!(b.accept_trailer(trailer), None);

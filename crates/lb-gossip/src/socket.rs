@@ -1,10 +1,14 @@
-//! The UDP socket on the gossip port. It authenticates every datagram, and drops those that fail the
+//! The UDP sockets on the gossip port. They authenticate every datagram, and drop those that fail the
 //! replay check.
+//!
+//! The kernel steers the answers to pings into a second socket. The answer to a regular heartbeat then wakes no thread,
+//! and is read when the next one is due.
 
 use std::{
     collections::BTreeMap,
     io,
     net::{SocketAddr, UdpSocket},
+    os::fd::{AsFd, AsRawFd},
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -12,11 +16,14 @@ use std::{
     time::Duration,
 };
 
-use nix::sys::socket::{
-    setsockopt,
-    sockopt::{RcvBuf, RcvBufForce, SndBuf, SndBufForce},
+use nix::{
+    libc::sock_fprog,
+    sys::socket::{
+        self, AddressFamily, SockFlag, SockType, SockaddrStorage, setsockopt,
+        sockopt::{AttachReusePortCbpf, RcvBuf, RcvBufForce, ReusePort, SndBuf, SndBufForce},
+    },
 };
-use tokio::io::unix::AsyncFd;
+use tokio::io::{Interest, unix::AsyncFd};
 
 use super::{
     key::{GossipKeys, TAG_LEN},
@@ -51,9 +58,23 @@ pub(super) struct AuthenticatedMessage {
     pub(super) echo_age: Duration,
 }
 
-/// The gossip UDP socket, with the state for authentication, replay protection and reassembly.
+/// The two sockets that share the gossip port.
+pub(super) struct BoundSockets {
+    main: UdpSocket,
+    answers: UdpSocket,
+}
+
+/// The receive queue of one of the [`BoundSockets`].
+#[derive(Clone, Copy)]
+pub(super) enum Queue {
+    Main,
+    Answers,
+}
+
+/// The gossip UDP sockets, with the state for authentication, replay protection and reassembly.
 pub(super) struct GossipSocket {
     socket: AsyncFd<UdpSocket>,
+    answers: UdpSocket,
     pub(super) keys: GossipKeys,
     replay_guard: ReplayGuard,
     counters: Arc<GossipCounters>,
@@ -99,32 +120,53 @@ impl GossipCounters {
     }
 }
 
-/// Binds a non-blocking UDP socket with buffers that suit gossip.
-pub(super) fn bind_udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind(address)?;
-    socket.set_nonblocking(true)?;
+/// Binds two non-blocking UDP sockets with buffers that suit gossip.
+pub(super) fn bind_udp_sockets(address: SocketAddr) -> io::Result<BoundSockets> {
+    // The first socket binds without `SO_REUSEPORT`, so that the call fails if another agent has the port.
+    let main = UdpSocket::bind(address)?;
+    main.set_nonblocking(true)?;
     // Without CAP_NET_ADMIN, `net.core.wmem_max` and `rmem_max` are the limits.
-    setsockopt(&socket, SndBufForce, &SEND_BUFFER_BYTES)
-        .or_else(|_| setsockopt(&socket, SndBuf, &SEND_BUFFER_BYTES))?;
-    setsockopt(&socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
-        .or_else(|_| setsockopt(&socket, RcvBuf, &RECEIVE_BUFFER_BYTES))?;
-    Ok(socket)
+    setsockopt(&main, SndBufForce, &SEND_BUFFER_BYTES)
+        .or_else(|_| setsockopt(&main, SndBuf, &SEND_BUFFER_BYTES))?;
+    let family = match address {
+        SocketAddr::V4(_) => AddressFamily::Inet,
+        SocketAddr::V6(_) => AddressFamily::Inet6,
+    };
+    let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
+    let answers = UdpSocket::from(socket::socket(family, SockType::Datagram, flags, None)?);
+    for socket in [&main, &answers] {
+        setsockopt(socket, RcvBufForce, &RECEIVE_BUFFER_BYTES)
+            .or_else(|_| setsockopt(socket, RcvBuf, &RECEIVE_BUFFER_BYTES))?;
+        setsockopt(socket, ReusePort, &true)?;
+    }
+    socket::bind(
+        answers.as_raw_fd(),
+        &SockaddrStorage::from(main.local_addr()?),
+    )?;
+    let mut filter = wire::assemble_answer_filter();
+    let filter = sock_fprog {
+        len: filter.len() as u16,
+        filter: filter.as_mut_ptr(),
+    };
+    setsockopt(&main, AttachReusePortCbpf, &filter)?;
+    Ok(BoundSockets { main, answers })
 }
 
 // === impl GossipSocket ===
 
 impl GossipSocket {
-    /// Wraps a socket from [`bind_udp_socket`]. Must be called inside a tokio runtime.
+    /// Wraps the sockets from [`bind_udp_sockets`]. Must be called inside a tokio runtime.
     pub(super) fn new(
-        socket: UdpSocket,
+        BoundSockets { main, answers }: BoundSockets,
         local_address: SocketAddr,
         keys: GossipKeys,
         counters: Arc<GossipCounters>,
     ) -> io::Result<Self> {
         #[allow(deprecated, reason = "its successor is an unsafe function")]
-        let socket = AsyncFd::with_interest(socket, tokio::io::Interest::READABLE)?;
+        let socket = AsyncFd::with_interest(main, Interest::READABLE)?;
         Ok(Self {
             socket,
+            answers,
             replay_guard: ReplayGuard::new(local_address),
             keys,
             counters,
@@ -208,10 +250,25 @@ impl GossipSocket {
         Ok(())
     }
 
-    /// Reads one datagram without waiting. Returns `None` if it had to be dropped, and fails with
+    /// Waits until the answer to a ping is queued. Cancel safe.
+    pub(super) async fn wait_for_answer(&self) -> io::Result<()> {
+        // A socket that stayed registered would wake the thread for each answer.
+        #[allow(deprecated, reason = "its successor is an unsafe function")]
+        let answers = AsyncFd::with_interest(self.answers.as_fd(), Interest::READABLE)?;
+        answers.readable().await.map(drop)
+    }
+
+    /// Reads one datagram from `queue` without waiting. Returns `None` if it had to be dropped, and fails with
     /// `WouldBlock` if none is queued.
-    pub(super) fn receive_message(&mut self) -> io::Result<Option<AuthenticatedMessage>> {
-        let (length, source) = self.socket.get_ref().recv_from(&mut self.buffer)?;
+    pub(super) fn receive_message(
+        &mut self,
+        queue: Queue,
+    ) -> io::Result<Option<AuthenticatedMessage>> {
+        let socket = match queue {
+            Queue::Main => self.socket.get_ref(),
+            Queue::Answers => &self.answers,
+        };
+        let (length, source) = socket.recv_from(&mut self.buffer)?;
         let buffer = std::mem::take(&mut self.buffer);
         let opened = self.verify_and_decode_datagram(&buffer[..length]);
         self.buffer = buffer;
@@ -230,7 +287,7 @@ impl GossipSocket {
         let envelope =
             Envelope::split_datagram(authentic.ok_or_else(|| anyhow::anyhow!("wrong tag"))?)?;
         let sender = envelope.trailer.sender;
-        let Some(acceptance) = self.replay_guard.accept_trailer(envelope.trailer) else {
+        let Some(echo_age) = self.replay_guard.accept_trailer(envelope.trailer) else {
             if !envelope.is_anti_replay_challenge() {
                 self.send_anti_replay_challenge(envelope.trailer);
             }
@@ -238,7 +295,9 @@ impl GossipSocket {
         };
         let message = match envelope.decode_message()? {
             // The agents rely on the order of their messages.
-            Some(Message::Payload(_)) if acceptance.is_out_of_order => None,
+            Some(Message::Payload(_)) if !self.replay_guard.accept_in_order(envelope.trailer) => {
+                None
+            }
             Some(Message::Segment(segment)) => {
                 let kind = segment.kind;
                 match self.reassembly.add_segment(sender, segment) {
@@ -255,7 +314,7 @@ impl GossipSocket {
         Ok(Some(AuthenticatedMessage {
             sender,
             message,
-            echo_age: acceptance.echoed_timestamp_age,
+            echo_age,
         }))
     }
 
@@ -268,5 +327,51 @@ impl GossipSocket {
             ..self.replay_guard.make_trailer(refused.sender)
         };
         self.send_with_trailer(refused.sender, &Message::Challenge, trailer);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::{IncarnationHash, PingResponder};
+
+    #[test]
+    fn only_direct_answers_reach_the_second_socket_and_no_other_agent_can_bind() {
+        let sockets = bind_udp_sockets("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = sockets.main.local_addr().unwrap();
+        assert!(bind_udp_sockets(address).is_err());
+        let responder = PingResponder {
+            incarnation_hash: IncarnationHash(5),
+            state_version: 6,
+        };
+        let answer = |requester| {
+            Message::Control(FailureDetectorMessage::Ack {
+                responder,
+                requester,
+            })
+        };
+        let ping = Message::Control(FailureDetectorMessage::Ping { requester: None });
+        let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
+        for named_sender in ["192.0.2.1:7947", "[2001:db8::1]:7947"] {
+            for (message, receiver) in [
+                (&answer(None), &sockets.answers),
+                (&answer(Some(address)), &sockets.main),
+                (&ping, &sockets.main),
+                (&Message::Challenge, &sockets.main),
+            ] {
+                let trailer = AntiReplayTrailer {
+                    sender: named_sender.parse().unwrap(),
+                    sent_at: 1,
+                    echoed_timestamp: 2,
+                };
+                let mut datagram = vec![0; TAG_LEN];
+                wire::encode_message(message, trailer, &mut datagram);
+                sender.send_to(&datagram, address).unwrap();
+                receiver.set_nonblocking(false).unwrap();
+                let timeout = Some(Duration::from_secs(5));
+                receiver.set_read_timeout(timeout).unwrap();
+                assert_eq!(receiver.recv(&mut [0; 256]).unwrap(), datagram.len());
+            }
+        }
     }
 }

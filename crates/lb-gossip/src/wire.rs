@@ -10,7 +10,13 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
 use chitchat::{ChitchatId, ChitchatMessage, Deserializable, Serializable};
+use nix::libc::{
+    BPF_ABS, BPF_ADD, BPF_ALU, BPF_B, BPF_IND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_LEN, BPF_MISC,
+    BPF_RET, BPF_SUB, BPF_TAX, BPF_X, sock_filter,
+};
 use sha2::{Digest, Sha256};
+
+use super::key::TAG_LEN;
 
 /// Maximum payload of a UDP datagram over IPv4, in bytes.
 pub(super) const MAX_DATAGRAM_LEN: usize = 65_507;
@@ -97,7 +103,7 @@ pub struct PingResponder {
 
 /// A hash of a node's name and generation, which identifies one run of its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct IncarnationHash(u64);
+pub(super) struct IncarnationHash(pub(super) u64);
 
 /// The fields that name a datagram's sender and prove that the datagram is fresh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,6 +206,32 @@ fn encode_failure_detector_message(control: FailureDetectorMessage, datagram: &m
         address.serialize(datagram);
     }
     kind
+}
+
+/// Returns a classic BPF program that yields 1 for the datagram of an [`FailureDetectorMessage::Ack`] without a
+/// requester, and 0 for any other.
+pub(super) fn assemble_answer_filter() -> [sock_filter; 10] {
+    /// The offset of the kind in such a datagram, behind the tag and a [`PingResponder`].
+    const KIND_OFFSET: u32 = (TAG_LEN + 2 * size_of::<u64>()) as u32;
+    let encode = |code: u32, k: u32, jf: u8| sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf,
+        k,
+    };
+    [
+        // X becomes the offset of the trailer's length, at which the trailer ends.
+        encode(BPF_LD | BPF_LEN, 0, 0),
+        encode(BPF_ALU | BPF_SUB, MAGIC.len() as u32 + 1, 0),
+        encode(BPF_MISC | BPF_TAX, 0, 0),
+        encode(BPF_LD | BPF_B | BPF_IND, 0, 0),
+        encode(BPF_ALU | BPF_ADD, KIND_OFFSET, 0),
+        encode(BPF_JMP | BPF_JEQ | BPF_X, 0, 3),
+        encode(BPF_LD | BPF_B | BPF_ABS, KIND_OFFSET, 0),
+        encode(BPF_JMP | BPF_JEQ, kind::ACK.into(), 1),
+        encode(BPF_RET, 1, 0),
+        encode(BPF_RET, 0, 0),
+    ]
 }
 
 impl<'a> Envelope<'a> {

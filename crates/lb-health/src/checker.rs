@@ -215,7 +215,10 @@ async fn run_check_loop(
         if result_sender.send(result).await.is_err() {
             return;
         }
-        sleep_until(started_at + MIN_SLOT_HOLD_TIME).await;
+        // Each task has a reference. If there is a slot for each, holding this one would only cost a wake-up.
+        if Arc::strong_count(&scheduler) > scheduler.count_slots() {
+            sleep_until(started_at + MIN_SLOT_HOLD_TIME).await;
+        }
     }
 }
 

@@ -109,6 +109,10 @@ impl Scheduler {
         }
     }
 
+    pub(super) fn count_slots(&self) -> usize {
+        self.lock_queues().max_concurrent_checks
+    }
+
     fn lock_queues(&self) -> MutexGuard<'_, HealthCheckQueues> {
         self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }

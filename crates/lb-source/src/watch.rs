@@ -28,7 +28,7 @@ use std::{
 };
 
 use notify::{
-    Event, EventKind, RecommendedWatcher, RecursiveMode, Watcher,
+    Config, Event, EventKind, EventKindMask, RecommendedWatcher, RecursiveMode, Watcher,
     event::{AccessKind, AccessMode, MetadataKind, ModifyKind},
 };
 use tokio::{
@@ -285,7 +285,9 @@ impl DirectoryWatches {
             // If the channel is full, a wakeup is already pending.
             let _ = events.try_send(());
         };
-        let watcher = notify::recommended_watcher(handler)
+        // Each poll opens the directory, which must not wake the watcher's thread.
+        let kinds = EventKindMask::CORE | EventKindMask::ACCESS_CLOSE;
+        let watcher = RecommendedWatcher::new(handler, Config::default().with_event_kinds(kinds))
             .inspect_err(|error| {
                 tracing::warn!(%error, "file system events are not available; Naru looks for \
                                         changes every {POLL_INTERVAL:?} instead");

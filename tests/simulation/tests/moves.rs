@@ -17,6 +17,7 @@ crate::list_tests! {
     a_guest_finds_the_floating_address_that_has_left_its_host_during_an_outage: 2,
     a_connection_whose_syn_ack_is_lost_before_a_move_is_not_answered_twice: 4,
     udp_flows_without_visible_replies_stay_when_the_only_other_node_returns: 3,
+    a_few_lost_and_late_packets_move_no_address: 2,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,5 +217,21 @@ fn udp_flows_without_visible_replies_stay_when_the_only_other_node_returns() {
     sleep_ms(2000);
     for record in flows.map(|flow| flow.record()) {
         assert!(record.servers().len() == 1, "a UDP flow moves: {record}");
+    }
+}
+
+fn a_few_lost_and_late_packets_move_no_address() {
+    let (mut rng, group) = (
+        random(),
+        Group::new(2 + naru_simulation::seed() as usize % 2),
+    );
+    group.configure(&group.describe_services(Mode::Dsr, "algorithm: round-robin"));
+    let owner = group.start(VIP);
+    sleep_ms(1000);
+    Switch::LAN.set_loss(rng.u8(1..=5));
+    Switch::LAN.set_jitter(Duration::from_millis(rng.u64(1..=20)));
+    for _ in 0..400 {
+        sleep_ms(10);
+        assert_eq!(group.list_owners(VIP), [owner], "the address moves");
     }
 }

@@ -167,3 +167,54 @@ fn an_owners_own_pings_replace_those_to_it_and_delay_no_verdict() {
         );
     }
 }
+
+#[test]
+fn only_the_answer_to_a_regular_ping_of_a_peer_that_has_answered_may_wait() {
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
+    simulation.run_for(60, Answering::Nobody);
+    assert_eq!(simulation.count_probes(ProbeOrFailureReport::Agent), 1);
+    assert!(!simulation.detector.awaits_news_from_an_answer());
+    simulation.run_for(50, Answering::Nobody);
+    assert!(simulation.detector.awaits_news_from_an_answer());
+    simulation.run_for(50, Answering::Agent);
+    (simulation.detector).schedule_immediate_ping(simulation.peer, simulation.now);
+    simulation.run_for(1, Answering::Nobody);
+    assert!(simulation.detector.awaits_news_from_an_answer());
+}
+
+#[test]
+fn the_pings_of_two_owners_and_a_neighbour_share_their_wake_ups() {
+    let mut simulation = Simulation::new(Some(PingReason::Owner));
+    let (detector, mut now) = (&mut simulation.detector, simulation.now + HEARTBEAT / 3);
+    let [owner, neighbour] = ["192.0.2.3:7947", "192.0.2.4:7947"].map(|text| text.parse().unwrap());
+    let watches = BTreeMap::from([
+        (simulation.peer, PingReason::Owner),
+        (owner, PingReason::Owner),
+        (neighbour, PingReason::RingNeighbour),
+    ]);
+    detector.set_peers(&watches.keys().copied().collect(), now);
+    detector.set_regularly_pinged_peers(&watches, now);
+    let (began_at, mut ping_counts) = (now, BTreeMap::new());
+    for _ in 0..=40 {
+        for probe in detector.poll_probes(now) {
+            if let ProbeOrFailureReport::Agent(peer) = probe {
+                detector.record_ping_answer(peer, now);
+                *ping_counts.entry(peer).or_insert(0) += 1;
+            }
+        }
+        now = detector.next_probe_time().unwrap();
+    }
+    assert!(now - began_at >= 40 * HEARTBEAT);
+    assert_eq!(Vec::from_iter(ping_counts.into_values()), [40, 41, 11]);
+}
+
+#[test]
+fn a_successors_pings_replace_the_slow_ones_to_it() {
+    let mut simulation = Simulation::new(Some(PingReason::RingNeighbour));
+    for _ in 0..20 {
+        (simulation.detector).record_ping_from_peer(simulation.peer, HEARTBEAT, simulation.now);
+        simulation.run_for(50, Answering::Agent);
+    }
+    assert_eq!(simulation.probes, []);
+    assert_eq!(simulation.run_for(1000, Answering::Nobody), [(451, "down")]);
+}

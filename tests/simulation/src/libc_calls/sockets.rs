@@ -155,7 +155,8 @@ replace! {
 
     fn setsockopt(_real; descriptor: c_int, level: c_int, name: c_int, value: *const c_void, len: socklen_t) -> c_int {
         to_c(with_socket(descriptor, |kernel, file| {
-            if (level, name) == (libc::SOL_SOCKET, libc::SO_ATTACH_FILTER) {
+            kernel.socket(file).shares_port |= (level, name) == (libc::SOL_SOCKET, libc::SO_REUSEPORT);
+            if let (libc::SOL_SOCKET, libc::SO_ATTACH_FILTER | libc::SO_ATTACH_REUSEPORT_CBPF) = (level, name) {
                 let program = &*value.cast::<libc::sock_fprog>();
                 kernel.socket(file).filter = std::slice::from_raw_parts(program.filter, program.len.into()).to_vec();
             }

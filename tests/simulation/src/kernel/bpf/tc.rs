@@ -112,21 +112,25 @@ impl Kernel {
 
 impl Run<'_> {
     fn run_program(&mut self, program: FileId) -> u64 {
-        let FileKind::Bpf(BpfObject::Program { code, .. }) = &self.kernel.files[program].kind else {
+        let FileKind::Bpf(BpfObject::Program { code, .. }) = &self.kernel.files[program].kind
+        else {
             panic!("the file is no program");
         };
         let (code, arguments) = (code.clone(), [self.context as u64, 0, 0, 0, 0]);
         // SAFETY: the program expects a context, and the verifier checks the arguments of its helpers.
         unsafe {
-            run_function(&code, 0, arguments, &mut |number, arguments| {
-                match std::mem::transmute::<u32, bpf_func_id>(number) {
+            run_function(
+                &code,
+                0,
+                arguments,
+                &mut |number, arguments| match std::mem::transmute::<u32, bpf_func_id>(number) {
                     bpf_func_id::BPF_FUNC_tail_call => self.make_tail_call(arguments),
                     helper => {
                         let result = self.call_helper(helper, arguments);
                         Continue(result.unwrap_or_else(|errno| -(errno as i64) as u64))
                     }
-                }
-            })
+                },
+            )
         }
     }
 

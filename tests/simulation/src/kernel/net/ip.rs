@@ -120,7 +120,7 @@ impl Kernel {
                 let (remote, local) = ends(udp.source_port(), udp.destination_port());
                 if state.served_ports.contains(&local.port()) {
                     self.send_udp(host, local, remote, &[self.server_identity(host)]);
-                } else if let Some(socket) = self.find_udp_socket(host, local) {
+                } else if let Some(socket) = self.select_udp_socket(host, local, udp.payload()) {
                     self.queue_ip_message(socket, udp.payload(), remote);
                 } else {
                     let error = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Port);
@@ -154,11 +154,30 @@ impl Kernel {
     }
 
     pub(super) fn find_udp_socket(&self, host: HostId, address: SocketAddrV4) -> Option<FileId> {
+        self.list_udp_sockets(host, address).pop()
+    }
+
+    /// Returns the socket that gets a datagram. The first one of a port may have a program that selects it.
+    fn select_udp_socket(
+        &mut self,
+        host: HostId,
+        address: SocketAddrV4,
+        payload: &[u8],
+    ) -> Option<FileId> {
+        let sockets = self.list_udp_sockets(host, address);
+        let index = self.socket(*sockets.first()?).run_filter(payload);
+        (index
+            .and_then(|index| sockets.get(index as usize))
+            .or(sockets.last()))
+        .copied()
+    }
+
+    fn list_udp_sockets(&self, host: HostId, address: SocketAddrV4) -> Vec<FileId> {
         let is_bound_there = |endpoint: &Endpoint| {
             matches!(endpoint, Endpoint::Udp { local, .. }
                 if local.port() == address.port() && (local.ip().is_unspecified() || *local == address))
         };
-        self.select_sockets(host, is_bound_there).pop()
+        self.select_sockets(host, is_bound_there)
     }
 
     /// Returns the bound address and the state of the socket that would get a packet from `remote` to `local`.

@@ -66,8 +66,10 @@ pub(crate) struct Socket {
     inbox: VecDeque<(Vec<u8>, SocketAddress)>,
     pub(crate) error: Option<Errno>,
     has_peer_left: bool,
-    /// The classic BPF filter of a packet socket.
+    /// The classic BPF filter of a packet socket, or the program that selects among the sockets of a UDP port.
     pub(crate) filter: Vec<libc::sock_filter>,
+    /// Whether `SO_REUSEPORT` is set.
+    pub(crate) shares_port: bool,
     pub(crate) callback: Option<Callback>,
 }
 
@@ -114,22 +116,36 @@ impl Socket {
             + u32::from(self.error.is_some()) * libc::EPOLLERR as u32
     }
 
-    fn passes_filter(&self, frame: &[u8]) -> bool {
-        let (mut next, mut value) = (0, 0);
-        while let Some(instruction) = self.filter.get(next) {
+    /// Returns the result of the socket's classic BPF program, if it has one.
+    pub(super) fn run_filter(&self, frame: &[u8]) -> Option<u32> {
+        let (mut next, mut value, mut index) = (0, 0_u32, 0);
+        loop {
+            let instruction = self.filter.get(next)?;
             let byte = |offset: u32| frame.get(offset as usize).copied().map_or(0, u32::from);
             let (code, operand) = (u32::from(instruction.code), instruction.k);
             next += 1;
             match (code & 7, code & !7) {
-                (libc::BPF_RET, _) => return operand != 0,
+                (libc::BPF_RET, _) => return Some(operand),
+                (libc::BPF_LD, libc::BPF_LEN) => value = frame.len() as u32,
                 (libc::BPF_LD, mode) if mode == libc::BPF_ABS | libc::BPF_B => {
                     value = byte(operand);
+                }
+                (libc::BPF_LD, mode) if mode == libc::BPF_IND | libc::BPF_B => {
+                    value = byte(operand.wrapping_add(index));
                 }
                 (libc::BPF_LD, mode) if mode == libc::BPF_ABS | libc::BPF_H => {
                     value = byte(operand) << 8 | byte(operand + 1);
                 }
-                (libc::BPF_JMP, libc::BPF_JEQ) => {
-                    next += usize::from(if value == operand {
+                (libc::BPF_ALU, libc::BPF_ADD) => value = value.wrapping_add(operand),
+                (libc::BPF_ALU, libc::BPF_SUB) => value = value.wrapping_sub(operand),
+                (libc::BPF_MISC, libc::BPF_TAX) => index = value,
+                (libc::BPF_JMP, mode) if mode & !libc::BPF_X == libc::BPF_JEQ => {
+                    let other = if mode == libc::BPF_JEQ {
+                        operand
+                    } else {
+                        index
+                    };
+                    next += usize::from(if value == other {
                         instruction.jt
                     } else {
                         instruction.jf
@@ -138,7 +154,6 @@ impl Socket {
                 _ => panic!("the filter's opcode {code:#x} is not simulated"),
             }
         }
-        true
     }
 }
 
@@ -151,6 +166,7 @@ impl Kernel {
             error: None,
             has_peer_left: false,
             filter: Vec::new(),
+            shares_port: false,
             callback: None,
         }));
         if let Some(host) = host {
@@ -212,8 +228,14 @@ impl Kernel {
                     local: self.allocate_port(host, *local.ip()),
                     peer,
                 },
-                _ if self.find_udp_socket(host, local).is_some() => return Err(Errno::EADDRINUSE),
-                _ => Endpoint::Udp { local, peer },
+                _ => match self.find_udp_socket(host, local) {
+                    Some(other)
+                        if !(self.socket(other).shares_port && self.socket(file).shares_port) =>
+                    {
+                        return Err(Errno::EADDRINUSE);
+                    }
+                    _ => Endpoint::Udp { local, peer },
+                },
             },
             (Endpoint::Unix { .. }, SocketAddress::Unix(path)) => {
                 fs::File::create_new(&path).map_err(|_| Errno::EADDRINUSE)?;
@@ -431,7 +453,7 @@ impl Kernel {
                     ifindex,
                 }
         }) {
-            if self.socket(file).passes_filter(&packet.frame) {
+            if self.socket(file).run_filter(&packet.frame) != Some(0) {
                 self.queue_message(
                     file,
                     &packet.frame,
