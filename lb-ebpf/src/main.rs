@@ -84,7 +84,10 @@ fn call_ingress_slow_path<F: Frame>(frame: &F, entry: SlowPathEntry) -> i32 {
         let Ok(Workspace { scratch, .. }) = Workspace::for_packet(frame.context()) else {
             return MISSING;
         };
-        run_slow_path(frame, SlowPathEntry::from_discriminant(scratch.stage_argument)) as u32
+        run_slow_path(
+            frame,
+            SlowPathEntry::from_discriminant(scratch.stage_argument),
+        ) as u32
     }
 
     let at_xdp = define_stage!(

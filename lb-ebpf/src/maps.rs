@@ -6,7 +6,10 @@
 
 use aya_ebpf::{
     Global,
-    btf_maps::{Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf},
+    btf_maps::{
+        Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray,
+        RingBuf,
+    },
     macros::btf_map,
 };
 use lb_common::{
@@ -163,6 +166,8 @@ guarded_maps! {
     /// A ring buffer in which the program reports its next hops, and the senders of the ARP requests and
     /// neighbour solicitations that it answers.
     NEIGHBOUR_REPORTS: RingBuf<NeighbourReport, { neighbour::RING_BYTES }>;
+    /// A ring buffer by which the program tells the agent that a map may be filling up. The records have no meaning.
+    INSERTION_ALARMS: RingBuf<u64, 4096>;
     /// The addresses for which the program answers ARP and NDP, per interface, with request and
     /// response counters.
     CLAIMS: HashMap<ArpNdpResponderKey, ArpNdpCounters, MAX_CLAIMS, NO_PREALLOC>;

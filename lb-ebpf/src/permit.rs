@@ -7,7 +7,8 @@
 use core::{borrow::Borrow, ffi::c_void};
 
 use aya_ebpf::btf_maps::{
-    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf, lpm_trie::Key,
+    Array, ArrayOfMaps, DevMap, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf,
+    lpm_trie::Key,
 };
 
 /// The proof that the current program run is not a dry run. It has no size, so passing it costs no register.

@@ -74,9 +74,9 @@ pub const MAX_SERVICES: usize = 1 << 16;
 /// ([`crate::service::dsr_lookup_table_index`]), and the table it used before its last change
 /// ([`crate::service::previous_maglev_table_index`]).
 pub const MAX_TABLES: usize = 3 * MAX_SERVICES;
-/// Number of round-robin counters in the `RR_COUNTERS` map. Each service has two: one for packets
-/// from clients and one for packets that other nodes forward here by DSR.
-pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_SERVICES;
+/// Capacity of the `RR_COUNTERS` map. Each service has two counters: one for packets from clients and one for packets that
+/// other nodes forward here by DSR. The map grows with `TRAFFIC`, and has room for as many services at each size.
+pub const MAX_ROUND_ROBIN_COUNTERS: usize = 2 * MAX_BACKENDS;
 /// Total number of slots in the backend lookup tables of all services: the capacity of the `SLOTS`
 /// map.
 pub const MAX_SLOTS: usize = 1 << 21;
@@ -118,6 +118,8 @@ pub const MAX_AFFINITY_CLIENTS: usize = 1 << 16;
 /// Size in bytes of the ring buffer `BYPASS_REQUESTS`, through which the program asks the agent to let a
 /// flow bypass the host's stack. Each request takes 48 bytes.
 pub const OFFLOAD_REQUEST_RING_BYTES: usize = 1 << 16;
+/// Number of a CPU's insertions into growing maps after which the program wakes the agent through `INSERTION_ALARMS`.
+pub const INSERTIONS_PER_ALARM: u64 = 128;
 /// Capacity of the `SOCKET_FRONTENDS` map, which holds the frontends that are translated at the
 /// socket level: all external frontends plus the cluster IPs.
 pub const MAX_SOCKET_FRONTENDS: usize = 1 << 17;

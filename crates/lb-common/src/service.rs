@@ -333,6 +333,13 @@ pub const fn dsr_lookup_table_index(service: u32) -> u32 {
     service + MAX_SERVICES as u32
 }
 
+/// Returns the index in `RR_COUNTERS` for the table at `table_index` in `SERVICES`. A service's two counters are adjacent,
+/// so that few services need only the start of the map.
+#[inline(always)]
+pub const fn round_robin_counter_index(table_index: u32) -> u32 {
+    table_index % MAX_SERVICES as u32 * 2 + table_index / MAX_SERVICES as u32
+}
+
 /// Returns the index in the `SERVICES` map of a service's previous Maglev table. That table is kept
 /// while stateless flows that started under it may still exist.
 #[inline(always)]

@@ -204,6 +204,8 @@ pub struct CpuState {
     pub rst_and_icmp_rate_limiters: [u64; 2],
     /// The number of flows that this CPU has given another backend.
     pub retries: u64,
+    /// The number of entries that this CPU has inserted into maps that grow with the traffic.
+    pub insertions: u64,
     /// The flows that this CPU has evicted.
     pub evictions: EvictionCounters,
 }

@@ -94,7 +94,10 @@ pub use self::{
         DEFAULT_DRAIN_WINDOW, DEFAULT_PIN_DIR, Options, PreloadedPrograms, RemovedBackendPolicy,
         StackBypassMode,
     },
-    resize::memory::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB},
+    resize::{
+        alarm::InsertionAlarm,
+        memory::{BYTES_PER_FURTHER_LOADER_THREAD, Footprint, MIB},
+    },
     services::{
         claims::ArpResponderDeadline, drain_window::DrainedSlots, reset_holds::TcpResetSuppression,
     },

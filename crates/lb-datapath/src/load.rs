@@ -167,6 +167,10 @@ pub(super) fn load_object(
     if options.max_half_open_flow_growth_per_tick == 0 {
         loader.map_max_entries(table::DROPPED_SYNS.name, 1);
     }
+    if !options.log_packets {
+        // aya rounds the size of a ring buffer up to a page.
+        loader.map_max_entries(table::AYA_LOGS.name, 1);
+    }
     let ebpf = loader.load(&object).map_err(|error| DatapathError::Load {
         program: "object".into(),
         reason: format_error_chain(&error),

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use aya::{Ebpf, programs::{Program, sk_lookup::SkLookupLink}};
+use aya::{
+    Ebpf,
+    programs::{Program, sk_lookup::SkLookupLink},
+};
 use lb_model::format_error_chain;
 
 use super::{
@@ -23,7 +26,7 @@ use super::{
         flow_tables::{FLOW_TABLES, FlowTableCopy, FlowTables, random_secret},
         mirrors::Mirrors,
         shared::{CurrentMaps, MapSet},
-        spec::{MapGroup, MapSpec},
+        spec::MapSpec,
         table,
     },
     options::{Options, PreloadedPrograms},
@@ -51,8 +54,6 @@ pub struct Datapath {
     pub(super) current_maps: CurrentMaps,
     pub(super) traffic_samples: TrafficSamples,
     pub(super) capacities: MapCapacities,
-    /// The groups of maps that are to have their full size.
-    pub(super) groups_to_grow: BTreeSet<MapGroup>,
     pub(super) map_resize_state: ResizeState,
     _lock: PinDirLock,
 }
@@ -137,6 +138,7 @@ impl Datapath {
         let capacities = MapCapacities::read_pinned_or_choose_initial(
             pin_dir,
             &options.preallocated_map_groups,
+            &options.small_map_groups,
             options.initial_flows,
             options.max_flows,
         )?;
@@ -194,7 +196,6 @@ impl Datapath {
                 mirrored_maps: mirrors,
                 cached_map_state,
             },
-            groups_to_grow: options.preallocated_map_groups.clone(),
             options,
             bpf_object_bytes: object,
             traffic_samples: TrafficSamples::new(),
@@ -207,8 +208,7 @@ impl Datapath {
             datapath.links.list_interfaces_without_native_xdp()?;
         let interrupted_copy = replaced_flow_tables
             .map(|tables| FlowTableCopy::new(tables.into(), datapath.services.flow_tables()));
-        datapath.map_resize_state =
-            ResizeState::resume(&datapath.options.pin_dir, interrupted_copy)?;
+        datapath.map_resize_state = ResizeState::resume(&datapath.options, interrupted_copy)?;
         datapath.services.rebuild_address_filter_if_stale();
         datapath.services.sync_all_cluster_ips()?;
         datapath.services.rebuild_device_cache();

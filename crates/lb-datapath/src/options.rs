@@ -27,6 +27,8 @@ pub struct Options {
     /// The groups of maps that get their largest capacity at once, instead of growing as they fill.
     /// With [`MapGroup::Flows`], flow tables that are larger than `max_flows` also shrink.
     pub preallocated_map_groups: BTreeSet<MapGroup>,
+    /// The groups of maps that the configuration barely needs, and that start with a fraction of their usual size.
+    pub small_map_groups: BTreeSet<MapGroup>,
     /// The threshold of the SYN flood defence. If the half-open flows of a service grow by this many
     /// within a tick (about a second), a SYN is accepted only when it is retransmitted. 0 disables the
     /// defence.
@@ -107,6 +109,7 @@ impl Default for Options {
             max_flows: lb_common::config::DEFAULT_MAX_FLOWS as u32,
             initial_flows: lb_common::config::INITIAL_FLOWS as u32,
             preallocated_map_groups: [MapGroup::Flows].into(),
+            small_map_groups: BTreeSet::new(),
             max_half_open_flow_growth_per_tick: lb_common::config::DEFAULT_HALF_OPEN_LIMIT,
             flow_hash_seed: lb_common::config::DEFAULT_SEED,
             removed_backend_policy: RemovedBackendPolicy::Reset,
@@ -117,7 +120,7 @@ impl Default for Options {
             serves_api_server: false,
             log_packets: false,
             keeps_line_info: true,
-            // More would not help, because only this many programs take long to verify.
+            // With more, the largest program would still take as long.
             max_loader_threads: 6,
             read_memory_limit: || None,
             has_fast_path: true,

@@ -7,7 +7,6 @@ use std::{
 
 use crate::{
     Datapath,
-    
     error::{DatapathError, Result},
     maps::dirs::{self, maps_dir},
     pin_dir::{DISPATCHERS_DIR, is_maps_dir, remove_tree},

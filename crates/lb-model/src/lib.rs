@@ -157,6 +157,19 @@ impl DesiredState {
         })
     }
 
+    /// Returns this state with the services of `newer` that differ from its own in nothing but their endpoints.
+    pub fn with_endpoints_from(&self, newer: &Self) -> Self {
+        let mut merged = self.clone();
+        for name in self.services.diff_keys(&newer.services) {
+            if Service::differ_only_in_endpoints(
+                [self, newer].map(|state| state.services.get(name)),
+            ) {
+                merged.services.copy_entry_from(name, &newer.services);
+            }
+        }
+        merged
+    }
+
     /// Returns the services whose endpoints differ from those in `other`, as (name, service in
     /// `self`, service in `other`). Returns `None` if anything besides endpoints differs.
     pub fn diff_if_only_endpoints_changed<'a>(

@@ -16,7 +16,9 @@ fn list_entry_programs() -> BTreeSet<&'static str> {
         let section = elf.section_by_index(symbol.section_index()?).ok()?;
         (!section.name().ok()?.starts_with(".text")).then_some(symbol.name().ok()?)
     });
-    names.filter(|name| stage::PROGRAMS.iter().all(|(stage, _)| stage != name)).collect()
+    names
+        .filter(|name| stage::PROGRAMS.iter().all(|(stage, _)| stage != name))
+        .collect()
 }
 
 #[test]

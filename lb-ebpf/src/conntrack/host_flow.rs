@@ -30,6 +30,7 @@ use crate::{
     permit::WritePermit,
     support::{
         atomic::compare_and_swap,
+        counters,
         plan::{PacketPlan, SlowPathStep},
         scratch::{Scratch, StatsDirection},
         workspace::Workspace,
@@ -215,6 +216,7 @@ fn insert_host_flow(permit: WritePermit, headers: &Headers, now: u32, scratch: &
     let flow = HostStackConnection::new(headers.tuple.src_port, state, headers.is_tcp(), now);
     // The insert does not fail for lack of space, because an LRU map evicts an old entry.
     let _ = HOST_FLOWS.insert(permit, &scratch.reply_tuple, &flow, 0);
+    counters::count_insertion(permit);
     host_cache::update_pass_through_cache(permit, &scratch.reply_tuple, now, None);
 }
 

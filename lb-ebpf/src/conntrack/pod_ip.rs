@@ -11,7 +11,7 @@ use crate::{
     conntrack::local_backend,
     maps::POD_IP_FLOWS,
     packet::headers::{FragmentKind, Headers},
-    support::scratch::Scratch,
+    support::{counters, scratch::Scratch},
 };
 
 /// Creates or updates the entry of a TCP packet that is addressed directly to a local backend's pod
@@ -37,6 +37,7 @@ pub fn track_direct_packet_to_pod(headers: &Headers, now: u32, scratch: &mut Scr
         // The LRU map evicts the entry that has been idle longest. If the insert fails, the next
         // packet tries again.
         let _ = POD_IP_FLOWS.insert(permit, reply, &after, 0);
+        counters::count_insertion(permit);
     }
 }
 

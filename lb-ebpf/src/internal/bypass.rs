@@ -3,7 +3,9 @@
 //! A path holds only for the veth on which the stack has received the packet, and only for the tuple that the stack
 //! has delivered. So a packet that netfilter translates, or that crosses a further device, keeps taking the stack.
 
-use lb_common::{Hook, Protocol, Verdict, flow::tcp_flag, offload::generation_for_packets_from_veth};
+use lb_common::{
+    Hook, Protocol, Verdict, flow::tcp_flag, offload::generation_for_packets_from_veth,
+};
 
 use crate::{
     forward::{next_hop_cache::next_hop_cache_generation, offload},

@@ -284,7 +284,9 @@ fn plan_and_send_packet(
         {
             VethFrame::PASS
         }
-        _ if parsed_as == PodFastPathOutcome::Request && find_bypass(permit, frame.context()).is_ok() => {
+        _ if parsed_as == PodFastPathOutcome::Request
+            && find_bypass(permit, frame.context()).is_ok() =>
+        {
             naru_veth_deliver_by_bypass(permit, frame.context().raw.cast())
         }
         _ => {
@@ -527,7 +529,9 @@ fn parse_if_unparsed(
 ) -> Result<(), Verdict> {
     match remaining_work {
         PodFastPathOutcome::Pass | PodFastPathOutcome::Untranslated => Err(Verdict::NotOurs),
-        PodFastPathOutcome::Parsed | PodFastPathOutcome::ReplyToPod | PodFastPathOutcome::Request => Ok(()),
+        PodFastPathOutcome::Parsed
+        | PodFastPathOutcome::ReplyToPod
+        | PodFastPathOutcome::Request => Ok(()),
         PodFastPathOutcome::Unparsed => pull_and_parse_headers(frame),
     }
 }

@@ -144,7 +144,8 @@ fn classify_pod_packet<'a>(
         return PodFastPathOutcome::Pass;
     }
     let need = find_nat_need(ctx, &packet);
-    let may_bypass = need == NatNeed::AtOtherPod && bypass::is_eligible(packet.tuple.protocol, packet.tcp_flags);
+    let may_bypass =
+        need == NatNeed::AtOtherPod && bypass::is_eligible(packet.tuple.protocol, packet.tcp_flags);
     if matches!(need, NatNeed::None | NatNeed::AtOtherPod) && !may_bypass {
         if let Some(slot) = slot.filter(|_| !must_not_cache(ctx, &packet)) {
             slot.cache_pass_through(permit, pass_kind);

@@ -33,7 +33,9 @@ use crate::{
         xdp::XdpFrame,
     },
     permit::{WritePermit, global_function_with_permit},
-    pipeline::{classify, fast_path, firewall, local_fast_path, pod_ip_ingress, stage_call::define_stage},
+    pipeline::{
+        classify, fast_path, firewall, local_fast_path, pod_ip_ingress, stage_call::define_stage,
+    },
     respond::{arp_ndp, icmp, refuse},
     service::{new_flow, retry},
     support::{

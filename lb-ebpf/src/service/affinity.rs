@@ -10,6 +10,7 @@ use crate::{
     conntrack::flow,
     maps::{AFFINITY, AFFINITY_LINKS, AFFINITY_TICKS, SOURCE_RANGES},
     permit::WritePermit,
+    support::counters,
 };
 
 /// Returns whether a client address is in one of the service's allowed source ranges.
@@ -66,6 +67,7 @@ pub fn update_affinity(
     if !table.has_affinity() {
         return;
     }
+    counters::count_insertion(permit);
     let setting = AFFINITY_TICKS.get(service).copied().unwrap_or(0);
     let expires = now.wrapping_add(setting & !SHARES_AFFINITY_FLAG);
     let mut client = ServiceClient {

@@ -605,6 +605,7 @@ pub fn store_flow(
     headers: &Headers,
     scratch: &mut Scratch,
 ) -> Result<(), Verdict> {
+    counters::count_insertion(permit);
     retry::exclude_syn_with_data(headers, scratch);
     let scratch = scratch.with_compiler_barrier();
     // The index is out of range for the flows of internal clients, and for those to a pod IP.

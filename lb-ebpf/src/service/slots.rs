@@ -3,7 +3,8 @@
 
 use lb_common::{
     Addr, Backend, BackendId, ForwardingMode, Frontend, FrontendMapValue, Port, Slot, SlotTable,
-    Tuple, hash, service::previous_maglev_table_index,
+    Tuple, hash,
+    service::{previous_maglev_table_index, round_robin_counter_index},
 };
 
 use crate::{
@@ -68,7 +69,7 @@ pub fn next_round_robin_slot(
     table_index: u32,
     table: SlotTable,
 ) -> u32 {
-    let Some(counter) = RR_COUNTERS.get_ptr(table_index) else {
+    let Some(counter) = RR_COUNTERS.get_ptr(round_robin_counter_index(table_index)) else {
         return 0;
     };
     let sequence = atomic::fetch_and_increment_if_permitted(permit, counter);
@@ -78,7 +79,7 @@ pub fn next_round_robin_slot(
 /// Advances the round-robin counter of the table at `table_index` in `SERVICES` by `count` turns.
 #[inline(always)]
 pub fn skip_round_robin_turns(permit: WritePermit, table_index: u32, count: u32) {
-    if let Some(counter) = RR_COUNTERS.get_ptr(table_index)
+    if let Some(counter) = RR_COUNTERS.get_ptr(round_robin_counter_index(table_index))
         && count != 0
     {
         atomic::fetch_add(permit, counter, count.into());

@@ -2,11 +2,12 @@
 
 use lb_common::{
     ArpNdpCounters, ArpNdpResponderKey, BackendId, FlowState, Hook, TrafficCounters, Verdict,
-    config::REFUSALS_PER_SECOND, stats::CounterId,
+    config::{INSERTIONS_PER_ALARM, REFUSALS_PER_SECOND},
+    stats::CounterId,
 };
 
 use crate::{
-    maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, TRAFFIC, TRAFFIC_OWNERS, VERDICTS},
+    maps::{CLAIMS, CPU_STATE, CPU_TRAFFIC, INSERTION_ALARMS, TRAFFIC, TRAFFIC_OWNERS, VERDICTS},
     packet::{frame::Context, headers::Headers},
     permit::WritePermit,
     support::{atomic::fetch_add, block},
@@ -48,6 +49,20 @@ pub fn count_flow_eviction(permit: WritePermit, state: FlowState, is_tcp: bool) 
     if let Some(cpu_state) = CPU_STATE.get_ptr_mut(permit, 0) {
         // SAFETY: the value is per-CPU.
         unsafe { &mut (*cpu_state).evictions }.record_eviction(state, is_tcp);
+    }
+}
+
+/// Counts an insertion into a map that grows with the traffic. The agent checks those maps only after an alarm.
+#[inline(always)]
+pub fn count_insertion(permit: WritePermit) {
+    if let Some(cpu_state) = CPU_STATE.get_ptr_mut(permit, 0) {
+        // SAFETY: the value is per-CPU. A socket program may be interrupted here, which only moves an alarm.
+        let insertions = unsafe { &mut (*cpu_state).insertions };
+        *insertions += 1;
+        if insertions.is_multiple_of(INSERTIONS_PER_ALARM) {
+            // If the ring buffer is full, the agent has its alarm already.
+            let _ = INSERTION_ALARMS.output(permit, &*insertions, 0);
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
 use lb_api::server::PendingRequest;
-use lb_datapath::{DrainedSlots, HostPart};
+use lb_datapath::{DrainedSlots, HostPart, InsertionAlarm};
 use lb_health::CheckResult;
 use lb_linux::{net::NetlinkEvents, timer::Timer};
 use lb_model::timers::TICK_INTERVAL;
@@ -40,6 +40,7 @@ pub(super) struct EventSources {
     pub(super) floating_checks: mpsc::Receiver<CheckResult>,
     pub(super) requests: mpsc::Receiver<PendingRequest>,
     pub(super) drained_slots: mpsc::Receiver<DrainedSlots>,
+    pub(super) insertions: InsertionAlarm,
 }
 
 /// Handles one event after the other, until a signal stops the agent.
@@ -52,7 +53,7 @@ pub(super) async fn handle_events(
     let is_in_cluster = matches!(state.node.options.config_source, ConfigSource::Cluster(_));
     let mut is_reloading = false;
     let mut network_batch_end = None;
-    let (mut next_map_check_at, mut next_tick_at) = (Instant::now(), Instant::now());
+    let (mut next_map_check_at, mut next_tick_at) = (None, Instant::now());
     loop {
         let (mut accepted_request, mut has_reloaded) = (None, false);
         let interfaces_with_carrier = state.node.host.links().attached_interfaces_with_carrier();
@@ -115,14 +116,20 @@ pub(super) async fn handle_events(
                 tracing::debug!("{cleared} slots no longer need flow table lookups");
                 Outdated::NOTHING
             }
+            alarm = sources.insertions.wait(), if next_map_check_at.is_none() => {
+                alarm.context("watching the maps")?;
+                next_map_check_at = Some(Instant::now());
+                Outdated::NOTHING
+            }
             // Each tick also checks the maps, so that the two share a wake-up.
-            slept = timer.sleep_until(next_map_check_at.min(next_tick_at)) => {
+            slept = timer.sleep_until(next_tick_at.min(next_map_check_at.unwrap_or(next_tick_at))) => {
                 slept.context("waiting for the next tick")?;
-                let now = Instant::now();
+                let (now, was_resizing) = (Instant::now(), state.datapath.is_resizing_maps());
                 let delay = state.datapath.resize_maps_if_needed();
-                next_map_check_at = Instant::now() + delay;
+                next_map_check_at = delay.map(|delay| Instant::now() + delay);
                 if now < next_tick_at {
-                    Outdated::NOTHING
+                    let has_resize_ended = was_resizing && !state.datapath.is_resizing_maps();
+                    Outdated::MAPS.when(has_resize_ended && !state.failures.is_empty())
                 } else {
                     next_tick_at = now + TICK_INTERVAL;
                     state.node.peers.check_gossip_thread()?;
@@ -141,6 +148,9 @@ pub(super) async fn handle_events(
             reason = stop_signals.wait() => return Ok(reason),
         };
         state.reconcile(outdated).await;
+        if state.datapath.is_map_check_requested() {
+            next_map_check_at = Some(Instant::now());
+        }
         if let Some(request) = accepted_request {
             state.answer_request(request);
         }

@@ -180,6 +180,7 @@ async fn start(
         floating_checks,
         requests,
         drained_slots,
+        insertions: state.datapath.create_insertion_alarm()?,
     };
     Ok(Some((state, sources)))
 }

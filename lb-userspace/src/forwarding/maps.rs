@@ -175,7 +175,7 @@ impl LocalNode {
             }
             let dsr_frontends =
                 lb_compile::list_frontends_accepting_dsr(&effective_desired, &node_facts);
-            applied.compile_and_apply(effective_desired, node_facts, datapath)?;
+            applied.compile_and_apply(&effective_desired, &node_facts, datapath)?;
             // The backends that this node has chosen while it was cut off have served none of the LAN's flows.
             if self.peers.is_returning_from_own_outage() {
                 datapath.services.forget_previous_udp_backends();

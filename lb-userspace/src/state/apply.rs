@@ -97,17 +97,36 @@ impl AppliedState {
         })
     }
 
-    /// Translates the desired state into BPF map contents and writes them to the kernel.
+    /// Translates the desired state into BPF map contents and writes them to the kernel. If it must wait for larger maps,
+    /// the call fails, but the services that are in the maps get their new endpoints.
     pub(crate) fn compile_and_apply(
         &mut self,
-        effective_desired: DesiredState,
-        node_facts: NodeFacts,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
+        datapath: &mut Datapath,
+    ) -> anyhow::Result<()> {
+        let applied = self.apply_whole(effective_desired, node_facts, datapath);
+        if let Err(error) = &applied
+            && matches!(error.downcast_ref(), Some(DatapathError::MapsGrowing))
+            && self.applied_at.is_some()
+            && let interim = self.desired.with_endpoints_from(effective_desired)
+            && interim != self.desired
+        {
+            self.apply_whole(&interim, node_facts, datapath)?;
+        }
+        applied
+    }
+
+    fn apply_whole(
+        &mut self,
+        effective_desired: &DesiredState,
+        node_facts: &NodeFacts,
         datapath: &mut Datapath,
     ) -> anyhow::Result<()> {
         self.heap_trim_pending_since = Some(Instant::now());
         let (image, applied) = loop {
             let limits = datapath.read_map_limits();
-            match self.compile_and_write(&effective_desired, &node_facts, datapath) {
+            match self.compile_and_write(effective_desired, node_facts, datapath) {
                 // A map has just failed to grow, so the next image leaves out what does not fit.
                 Err(_) if datapath.read_map_limits() != limits => {}
                 result => break result?,
@@ -120,7 +139,7 @@ impl AppliedState {
             .then(|| datapath.describe_growth_remedy());
         if applied.total() > 0 {
             if let Some(changes) =
-                super::change_log::describe_changes(&self.desired, &effective_desired)
+                super::change_log::describe_changes(&self.desired, effective_desired)
             {
                 tracing::info!("applied {changes}");
             }
@@ -139,8 +158,8 @@ impl AppliedState {
         if has_new_shortage {
             self.map_entry_shortage_began_at = Instant::now();
         }
-        self.desired = effective_desired;
-        self.node_facts = Some(node_facts);
+        self.desired.clone_from(effective_desired);
+        self.node_facts = Some(node_facts.clone());
         self.applied_at = Some(Instant::now());
         Ok(())
     }

@@ -102,7 +102,7 @@ fn check_removed_affinity() {
     }
     node.set_services(&build_services(SUCCESSOR));
     while node.datapath.is_resizing_maps() {
-        sleep(node.datapath.resize_maps_if_needed());
+        sleep(node.datapath.resize_maps_if_needed().unwrap_or_default());
     }
     assert_eq!(node.datapath.last_resize_failure(), None);
     assert_eq!(send_segment(&mut node, 1, SYN).1, SUCCESSOR);
@@ -177,7 +177,7 @@ fn check_dropped_syns_after_growth() {
     importer.reserve_room_for_replicas(10_000);
     node.datapath.resize_maps_if_needed();
     while node.datapath.is_resizing_maps() {
-        sleep(node.datapath.resize_maps_if_needed());
+        sleep(node.datapath.resize_maps_if_needed().unwrap_or_default());
     }
     let grown = open_buckets();
     assert!(grown.len() > small.len());

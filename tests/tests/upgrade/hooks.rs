@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use naru_lab::{Lab, Protocol};
+use naru_lab::{Algorithm, Lab, Protocol};
 use naru_tests::naru_binary;
 
 use crate::{
     release_binary,
-    testbed::{UpgradeTestbed, pool_service, wait_for},
+    testbed::{UpgradeTestbed, pool_service, wait_for, wait_until_equal},
 };
 
 const NODE: &str = "nuc01";
@@ -75,6 +75,29 @@ fn an_upgrade_loses_no_packet() {
     });
     lab.netns("client").run_ip_batch("neigh flush all").unwrap();
     testbed.wait_for_targets(&agent, &services);
+}
+
+#[test]
+fn a_rollback_from_small_maps_loses_no_packet_and_frees_the_stages() {
+    let services = [pool_service("udp").with_protocol(Protocol::Udp)];
+    for mechanism in ["tcx", "clsact"] {
+        let testbed = UpgradeTestbed::new(&services);
+        let options = |binary: &Path| testbed.agent_options(binary).args(["--tc", mechanism]);
+        let lab = &testbed.lab;
+        let mut agent = lab.start_agent(NODE, options(&naru_binary())).unwrap();
+        let vip = testbed.wait_for_targets(&agent, &services)[0].address;
+        let stages = agent.pin_dir().join("v0");
+        let count_pins = || stages.read_dir().unwrap().count();
+        assert_ne!(count_pins(), 0);
+        assert_no_datagram_is_lost(lab, vip, || {
+            agent.restart_with(options(&release_binary())).unwrap();
+            wait_until_equal("the stages are unpinned", &0, count_pins);
+        });
+        // The release must grow the maps for this table.
+        let maglev = pool_service("maglev").with_algorithm(Algorithm::Maglev);
+        testbed.add_service(&maglev);
+        testbed.wait_for_targets(&agent, &[services[0].clone(), maglev]);
+    }
 }
 
 #[test]

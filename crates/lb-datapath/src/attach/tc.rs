@@ -26,12 +26,11 @@ use crate::{
     error::{DatapathError, Result},
     kernel::features,
     load::{
-        TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD,
-        load_error,
+        TC_EGRESS, TC_EGRESS_L3, TC_FROM_POD, TC_INGRESS, TC_INGRESS_L3, TC_TO_POD, load_error,
     },
     options::Options,
-    verify::{is_loaded, load_program},
     pin_dir::LINKS_DIR,
+    verify::{is_loaded, load_program},
 };
 
 /// The role of a network device, which determines the TC programs that it gets.
@@ -388,7 +387,8 @@ impl Links {
             AttachRole::PodVeth | AttachRole::BridgePort => hook.ethernet_program_name(),
         };
         let was_loaded = is_loaded(&self.ebpf, name);
-        let classifier: &mut SchedClassifier = load_program(&mut self.ebpf, &self.options.pin_dir, name)?;
+        let classifier: &mut SchedClassifier =
+            load_program(&mut self.ebpf, &self.options.pin_dir, name)?;
         if !was_loaded {
             let info = classifier.info().map_err(load_error(name))?;
             self.loaded_tc_program_ids.insert(info.id());

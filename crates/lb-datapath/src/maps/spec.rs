@@ -34,12 +34,27 @@ pub(crate) enum MapLifetime {
 pub enum MapGroup {
     /// The flow tables, and the memory of the SYN flood defence.
     Flows,
-    /// The LRU maps of the host's own connections, connections to pod IPs and session affinities.
+    /// The LRU maps of the host's own connections and of connections to pod IPs.
     Connections,
+    /// The LRU map of session affinities.
+    Affinity,
     /// The maps with an entry for each address, frontend or backend.
     Services,
     /// The slots of the Maglev and round-robin tables.
     Slots,
+}
+
+/// The sizes that a group of maps can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum MapSize {
+    /// For a feature that no service uses, or for a few hundred services.
+    Small,
+    Medium,
+    Largest,
+}
+
+impl MapSize {
+    pub(crate) const ALL: [Self; 3] = [Self::Small, Self::Medium, Self::Largest];
 }
 
 impl MapSpec {

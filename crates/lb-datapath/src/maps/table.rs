@@ -65,11 +65,11 @@ declare_maps! {
         => slots: MmapArray;
     BACKENDS: Host.growing_with_group(Services, config::MAX_BACKENDS) => backends: ArrayHandle<Backend>;
     SOURCE_RANGES: Host.pinned_as("SOURCES") => source_ranges: LpmTrieHandle<ServiceClient, u32>;
-    RR_COUNTERS: Host.pinned_as("TURNS") => rr_counters: ArrayHandle<u64>;
+    RR_COUNTERS: Agent.growing_with_group(Services, config::MAX_ROUND_ROBIN_COUNTERS) => rr_counters: ArrayHandle<u64>;
     OPEN_FLOWS: Host.growing_with_group(Services, config::MAX_BACKENDS) => open_flows: MmapArray;
     AFFINITY_TICKS: Host => affinity_ticks: ArrayHandle<u32>;
     AFFINITY_LINKS: Host => affinity_links: HashHandle<ServiceBackend, ServiceBackend>;
-    AFFINITY: Host.growing_with_group(Connections, config::MAX_AFFINITY_CLIENTS)
+    AFFINITY: Host.growing_with_group(Affinity, config::MAX_AFFINITY_CLIENTS)
         => affinity: HashHandle<ServiceClient, SessionAffinityEntry>;
 
     // Interfaces, and the caches of the fast path
@@ -137,6 +137,7 @@ declare_maps! {
     TRAFFIC: Host.growing_with_group(Services, CounterId::SHARED_LEN) => traffic: MmapArray;
     CPU_TRAFFIC: Host => cpu_traffic: PerCpuHandle<TrafficCounters>;
     TRAFFIC_OWNERS: Host => traffic_owners: MmapArray;
+    INSERTION_ALARMS: Agent;
     AYA_LOGS: Agent;
 
     // The programs' own memory and settings

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    mem::offset_of,
+    mem::{self, offset_of},
     sync::atomic::{AtomicUsize, Ordering},
     time::{Duration, Instant},
 };
@@ -15,13 +15,16 @@ use lb_common::{
 };
 use lb_compile::image::{MapEntryShortage, MapImage, MapLimits};
 
-use super::raw_map::RawMap;
+use super::{
+    raw_map::RawMap,
+    wanted::{find_sizes_for, raise_sizes},
+};
 use crate::{
     Datapath, ServiceMaps,
     error::{DatapathError, Result},
     maps::{
         dirs,
-        spec::{MapGroup, MapSpec},
+        spec::{MapGroup, MapSize, MapSpec},
         table,
     },
 };
@@ -133,7 +136,7 @@ impl Datapath {
         let internal = mirrors.socket_frontends.entries.len() + image.socket_lb_frontends.len();
         let local_backends = mirrors.local_backends.entries.len() + image.local_backends.len();
         // The other maps of the group have an entry for some of the keys of one of these.
-        let (mut wanted, mut too_small) = self.find_groups_to_grow_for(&[
+        let demands = [
             (
                 table::ADDRESSES,
                 mirrors.addresses.entries.len() + image.addresses.len(),
@@ -150,18 +153,36 @@ impl Datapath {
                 table::SLOTS,
                 last_table.map_or(0, |(offset, slots)| *offset as usize + slots.len()),
             ),
-        ]);
+        ];
+        let (mut sizes, mut too_small) = (find_sizes_for(&demands), self.list_too_small(&demands));
+        // The small map serves the first clients meanwhile.
+        if !image.affinity_timeout_by_service.is_empty() {
+            sizes.insert(MapGroup::Affinity, MapSize::Medium);
+        }
         let mut shortages = image.map_entry_shortages.iter();
         if shortages.any(|(shortage, _)| *shortage == MapEntryShortage::Growth) {
-            wanted.extend(
-                [MapGroup::Slots, MapGroup::Services]
-                    .iter()
-                    .filter(|group| self.cannot_grow(**group)),
+            let stuck = [MapGroup::Slots, MapGroup::Services].into_iter();
+            let stuck = stuck.filter(|group| self.cannot_grow(*group));
+            raise_sizes(
+                &mut sizes,
+                stuck.map(|group| (group, self.find_next_size(group))),
             );
         }
-        self.map_resize_state.groups_too_small_for_image = wanted;
         too_small.retain(|group| !self.cannot_grow(*group));
+        let state = &mut self.map_resize_state;
+        if !too_small.is_empty() {
+            state.wanted_sizes.for_waiting_image.clone_from(&sizes);
+        }
+        state.is_check_requested |= sizes != state.wanted_sizes.for_image;
+        state.wanted_sizes.for_image = sizes;
         self.wait_for_growth(too_small)
+    }
+
+    fn find_next_size(&self, group: MapGroup) -> MapSize {
+        match self.capacities.has_size(group, MapSize::Medium) {
+            true => MapSize::Largest,
+            false => MapSize::Medium,
+        }
     }
 
     /// Makes each call fail that needs larger maps or another program, instead of blocking until they are ready. The
@@ -180,8 +201,11 @@ impl Datapath {
 
     /// Ensures that each map in `demands` has room for the given number of entries, or fails while it grows.
     pub(crate) fn ensure_map_capacity(&mut self, demands: &[(MapSpec, usize)]) -> Result<()> {
-        let (wanted, too_small) = self.find_groups_to_grow_for(demands);
-        self.groups_to_grow.extend(wanted);
+        let too_small = self.list_too_small(demands);
+        raise_sizes(
+            &mut self.map_resize_state.wanted_sizes.lasting,
+            find_sizes_for(demands),
+        );
         match self.find_failure(too_small.clone()) {
             Some(message) => Err(DatapathError::MapsCannotGrow(message.to_owned())),
             None => self.wait_for_growth(too_small),
@@ -190,6 +214,7 @@ impl Datapath {
 
     fn wait_for_growth(&mut self, too_small: BTreeSet<MapGroup>) -> Result<()> {
         if self.map_resize_state.must_not_block && !too_small.is_empty() {
+            self.map_resize_state.is_check_requested = true;
             return Err(DatapathError::MapsGrowing);
         }
         self.grow_maps_now(too_small)
@@ -203,41 +228,42 @@ impl Datapath {
         }
     }
 
-    /// Returns the groups of maps that `demands` nearly fill, and those among them that are too small already.
-    fn find_groups_to_grow_for(
-        &self,
-        demands: &[(MapSpec, usize)],
-    ) -> (BTreeSet<MapGroup>, BTreeSet<MapGroup>) {
-        let (mut nearly_full, mut too_small) = (BTreeSet::new(), BTreeSet::new());
-        for &(map, demand) in demands {
-            let group = map.growth_group_and_max_capacity.map(|(group, _)| group);
-            let group = group.filter(|group| !self.capacities.is_full_size(*group));
-            let capacity = self.capacities.get(&map) as usize;
-            too_small.extend(group.filter(|_| demand > capacity));
-            let is_nearly_full = match map.has_same_name_as(&table::SLOTS) {
-                // A slot table is replaced whole, as when its backends fail and return.
-                true => demand > capacity / 2,
-                false => demand > capacity / 4 * 3,
-            };
-            nearly_full.extend(group.filter(|_| is_nearly_full));
-        }
-        (nearly_full, too_small)
+    /// Returns the groups of maps that are too small for `demands`, and can be larger.
+    fn list_too_small(&self, demands: &[(MapSpec, usize)]) -> BTreeSet<MapGroup> {
+        let demands = demands.iter();
+        let unmet = demands.filter(|(map, demand)| *demand > self.capacities.get(map) as usize);
+        let groups = unmet.filter_map(|(map, _)| Some(map.growth_group_and_max_capacity?.0));
+        groups
+            .filter(|group| !self.capacities.is_full_size(*group))
+            .collect()
     }
 
-    /// Returns the groups of maps that need a resize: those that are filling up, and those that should
-    /// have their maximum size but do not. Also returns the size for the flow table, if it is among them.
+    /// Returns the groups of maps that need a resize: those that are filling up, and those that do not
+    /// have their wanted size. Also returns the size for the flow table, if it is among them.
     pub(super) fn find_groups_to_resize(&mut self) -> Result<(BTreeSet<MapGroup>, u32)> {
-        let mut groups = &self.groups_to_grow | &self.map_resize_state.groups_too_small_for_image;
-        groups.retain(|group| !self.capacities.is_full_size(*group));
+        let unmet = self
+            .map_resize_state
+            .wanted_sizes
+            .list_unmet(&self.capacities);
+        let mut groups = BTreeSet::from_iter(unmet.into_keys());
         let peers = &self.map_resize_state.peer_demand;
         let [replicas, peer_flows] =
             [&peers.replicas, &peers.flows].map(|count| count.load(Ordering::Relaxed));
         let flow_table_size = self.find_next_flow_table_size(replicas.max(peer_flows))?;
         groups.extend(flow_table_size.map(|_| MapGroup::Flows));
-        if !self.capacities.is_full_size(MapGroup::Connections)
-            && self.needs_lru_map_growth(replicas)?
+        let has_affinity = self.services.has_service_with_affinity();
+        if mem::take(&mut self.map_resize_state.are_lru_counts_stale) {
+            let filling = self.list_filling_lru_maps(has_affinity);
+            // A resize may fail, or have to wait.
+            self.map_resize_state.are_lru_counts_stale = !filling.as_ref().is_ok_and(Vec::is_empty);
+            groups.extend(filling?);
+        }
+        // Any replica may be a session affinity.
+        if has_affinity
+            && replicas > self.capacities.get(&table::AFFINITY) as usize / 2
+            && !self.capacities.is_full_size(MapGroup::Affinity)
         {
-            groups.insert(MapGroup::Connections);
+            groups.insert(MapGroup::Affinity);
         }
         Ok((groups, flow_table_size.unwrap_or(self.options.max_flows)))
     }
@@ -255,7 +281,11 @@ impl Datapath {
         let capacity = flow_capacity_for_bucket_count(buckets) as usize;
         let trend = &mut self.map_resize_state.flow_trend;
         let expected = trend.record_counts(flows as usize, peer_flows, capacity, Instant::now());
-        if self.groups_to_grow.contains(&MapGroup::Flows) {
+        if self
+            .options
+            .preallocated_map_groups
+            .contains(&MapGroup::Flows)
+        {
             let can_shrink = buckets > flow_bucket_count(max_flows) && flows <= max_flows;
             return Ok((self.may_flow_table_grow() || can_shrink).then_some(max_flows));
         }
@@ -293,13 +323,8 @@ impl Datapath {
         Ok(remaining)
     }
 
-    fn needs_lru_map_growth(&self, replicas: usize) -> Result<bool> {
-        let mut tables = self
-            .services
-            .cached_map_state
-            .lookup_table_by_index
-            .values();
-        let has_affinity = tables.any(|table| table.has_affinity());
+    /// Returns the group of each LRU map that is filling up.
+    fn list_filling_lru_maps(&self, has_affinity: bool) -> Result<Vec<MapGroup>> {
         let has_local_backends = !self
             .services
             .mirrored_maps
@@ -308,11 +333,15 @@ impl Datapath {
             .is_empty();
         // A read walks all buckets of a map, so it leaves out those that nothing can fill.
         let maps_in_use = [
-            Some(table::HOST_FLOWS),
-            has_local_backends.then_some(table::POD_IP_FLOWS),
-            has_affinity.then_some(table::AFFINITY),
+            Some((table::HOST_FLOWS, MapGroup::Connections)),
+            has_local_backends.then_some((table::POD_IP_FLOWS, MapGroup::Connections)),
+            has_affinity.then_some((table::AFFINITY, MapGroup::Affinity)),
         ];
-        for spec in maps_in_use.into_iter().flatten() {
+        let mut groups = Vec::new();
+        for (spec, group) in maps_in_use.into_iter().flatten() {
+            if self.capacities.is_full_size(group) {
+                continue;
+            }
             let map = RawMap::open(spec.name, &dirs::pin_path(&self.options.pin_dir, &spec))?;
             let is_fuller_than = |count| {
                 map.read_entries(count)
@@ -324,15 +353,19 @@ impl Datapath {
                 && (!spec.has_same_name_as(&table::HOST_FLOWS)
                     || self.remove_ended_host_flows(&map)? > limit / 2)
             {
-                return Ok(true);
+                groups.push(group);
             }
         }
-        // Any replica may be a session affinity.
-        Ok(has_affinity && replicas > self.capacities.get(&table::AFFINITY) as usize / 2)
+        Ok(groups)
     }
 }
 
 impl ServiceMaps {
+    fn has_service_with_affinity(&self) -> bool {
+        let mut tables = self.cached_map_state.lookup_table_by_index.values();
+        tables.any(|table| table.has_affinity())
+    }
+
     /// Returns an upper bound for the capacity of the flow table while this agent runs: the configured
     /// maximum, or the present capacity if that is larger.
     pub fn max_flow_table_capacity(&self) -> u32 {

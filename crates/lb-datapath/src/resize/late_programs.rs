@@ -26,6 +26,12 @@ pub(super) struct LatePrograms {
     loader: Option<JoinHandle<Result<Ebpf>>>,
 }
 
+impl LatePrograms {
+    pub(super) const fn is_loading(&self) -> bool {
+        self.loader.is_some()
+    }
+}
+
 impl Datapath {
     /// Asks for the programs `names`, and fails until they are loaded. Does nothing before
     /// [`Self::stop_waiting_for_verifier`], when a program is loaded on its first use.
@@ -35,6 +41,7 @@ impl Datapath {
             return Ok(());
         }
         state.late_programs.wanted.extend(names);
+        state.is_check_requested = true;
         Err(DatapathError::ProgramsLoading)
     }
 

@@ -7,7 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use aya::{Ebpf, programs::{Program, ProgramInfo}};
+use aya::{
+    Ebpf,
+    programs::{Program, ProgramInfo},
+};
 use nix::{errno::Errno, net::if_::if_indextoname};
 
 use super::raw_map::RawMap;

@@ -8,12 +8,15 @@ use lb_common::{config::DEFAULT_MAX_FLOWS, flow_table::flow_capacity_for_bucket_
 use crate::{
     Datapath,
     error::DatapathError,
-    maps::{capacity::count_possible_cpus, spec::MapGroup},
+    maps::{
+        capacity::{GroupSizes, count_possible_cpus},
+        spec::{MapGroup, MapSize},
+    },
 };
 
 /// The bytes of a mebibyte, the unit in which limits are reported.
 pub const MIB: u64 = 1 << 20;
-/// The memory of a cold start without the flow table: the small maps, the heap, and one run of the verifier.
+/// The memory of a cold start without the flow table: the maps at their medium size, the heap, and one run of the verifier.
 const BYTES_AT_START: u64 = 68 * MIB;
 /// The memory of each run of the verifier beside the first.
 pub const BYTES_PER_FURTHER_LOADER_THREAD: u64 = 32 * MIB;
@@ -44,7 +47,7 @@ impl Footprint {
             grown_groups: preallocated
                 .iter()
                 .copied()
-                .chain(MapGroup::find_preallocated_for_cpus())
+                .chain(MapGroup::list_preallocated_for_cpus().iter().copied())
                 .collect(),
             flows,
             possible_cpus: count_possible_cpus(),
@@ -108,29 +111,31 @@ impl Datapath {
         }
     }
 
-    /// Returns the bytes that `limit` leaves during a resize of `groups`, or `None` if that does not fit.
+    /// Returns the bytes that `limit` leaves during a resize to `sizes`, or `None` if that does not fit.
     fn estimate_spare_memory(
         &self,
         limit: u64,
-        groups: &BTreeSet<MapGroup>,
+        sizes: &GroupSizes,
         flow_table_size: u32,
     ) -> Option<u64> {
         let present_flows =
             flow_capacity_for_bucket_count(self.capacities.flow_table_bucket_count());
-        let (flows, replaced_flows) = match groups.contains(&MapGroup::Flows) {
+        let (flows, replaced_flows) = match sizes.contains_key(&MapGroup::Flows) {
             true => (flow_table_size, present_flows),
             false => (present_flows, 0),
         };
         let mut grown = BTreeSet::from(MapGroup::ALL);
-        grown.retain(|group| groups.contains(group) || self.capacities.is_full_size(*group));
+        grown.retain(|group| {
+            sizes.get(group) == Some(&MapSize::Largest) || self.capacities.is_full_size(*group)
+        });
         limit.checked_sub(Footprint::on_this_machine(&grown, flows).estimate_resize(replaced_flows))
     }
 
-    /// Removes the groups that would exceed the memory limit from `groups`, and records their failure. Returns the number
+    /// Removes the groups that would exceed the memory limit from `sizes`, and records their failure. Returns the number
     /// of threads that may verify programs during the resize of the others.
     pub(super) fn fit_resize_into_memory(
         &mut self,
-        groups: &mut BTreeSet<MapGroup>,
+        sizes: &mut GroupSizes,
         flow_table_size: u32,
     ) -> usize {
         let Some(limit) = (self.options.read_memory_limit)() else {
@@ -138,12 +143,12 @@ impl Datapath {
         };
         let mut spare_bytes = 0;
         // The maps of services come first, because a service that does not fit is not served at all.
-        for group in mem::take(groups).into_iter().rev() {
-            groups.insert(group);
-            match self.estimate_spare_memory(limit, groups, flow_table_size) {
+        for (group, size) in mem::take(sizes).into_iter().rev() {
+            sizes.insert(group, size);
+            match self.estimate_spare_memory(limit, sizes, flow_table_size) {
                 Some(bytes) => spare_bytes = bytes,
                 None => {
-                    groups.remove(&group);
+                    sizes.remove(&group);
                     let cause = format!("too little memory is left for {}", group.description());
                     self.record_failure([group], &DatapathError::MapsCannotGrow(cause));
                 }
@@ -155,11 +160,12 @@ impl Datapath {
 }
 
 impl MapGroup {
-    /// Returns the bytes that the group takes beyond its initial size, apart from the flow table.
+    /// Returns the bytes that the group takes beyond its medium size, apart from the flow table.
     const fn estimate_growth(self) -> u64 {
         MIB * match self {
             Self::Flows => 0,
-            Self::Connections => 32,
+            Self::Connections => 26,
+            Self::Affinity => 6,
             Self::Services => 36,
             Self::Slots => 14,
         }

@@ -16,6 +16,7 @@
 //! rename, the next agent adopts them. The pause ends by itself, so that agent also copies the flows
 //! that the old programs have created since.
 
+pub(crate) mod alarm;
 mod demand;
 mod failures;
 mod late_programs;
@@ -26,11 +27,13 @@ pub(crate) mod old_stages;
 mod raw_map;
 mod relays;
 mod staged;
+mod wanted;
 
 use std::{
     collections::BTreeSet,
+    mem,
     panic::resume_unwind,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::Arc,
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -40,21 +43,27 @@ use lb_common::{Setting, stage};
 
 pub(crate) use self::demand::PeerDemand;
 use self::{
+    alarm::AlarmRecords,
     demand::FlowTrend,
     failures::ResizeFailures,
     relays::RelaySelector,
     staged::{ResizePlan, StagedDatapath},
+    wanted::WantedSizes,
 };
 use super::{
     Datapath,
     error::{DatapathError, Result},
     heap,
     load::SK_LOOKUP_PROGRAM,
-    maps::{dirs, flow_tables::FlowTableCopy, spec::MapGroup},
+    maps::{
+        dirs,
+        flow_tables::FlowTableCopy,
+        spec::{MapGroup, MapSize},
+    },
     options::Options,
 };
 
-/// Interval between two checks of how full the maps are.
+/// Interval between two checks of how full the maps are, while the programs insert entries.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two checks while the flows increase fast enough to fill the table.
 const BURST_CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -73,8 +82,14 @@ pub(super) struct ResizeState {
     /// The copy from the flow tables that the previous agent was replacing when it died.
     interrupted_flow_copy: Option<FlowTableCopy>,
     flow_trend: FlowTrend,
-    /// The groups of maps that the last image nearly filled, or that kept services out of it.
-    groups_too_small_for_image: BTreeSet<MapGroup>,
+    wanted_sizes: WantedSizes,
+    alarm_records: Option<AlarmRecords>,
+    /// Whether the last check has found an alarm.
+    were_entries_inserted: bool,
+    /// Whether the programs may have inserted into an LRU map since its entries were counted.
+    are_lru_counts_stale: bool,
+    /// Whether a change has asked for larger maps or for a program since the last check.
+    is_check_requested: bool,
     must_not_block: bool,
     late_programs: late_programs::LatePrograms,
     map_staging_thread: Option<MapStagingThread>,
@@ -88,12 +103,21 @@ pub(super) struct ResizeState {
 impl ResizeState {
     /// Creates the state of a new agent, which completes what the previous one has left of a resize.
     pub(super) fn resume(
-        pin_dir: &Path,
+        options: &Options,
         interrupted_flow_copy: Option<FlowTableCopy>,
     ) -> Result<Self> {
+        let preallocated = options.preallocated_map_groups.iter();
         Ok(Self {
             interrupted_flow_copy,
-            has_links_to_old_programs: !relays::list_relay_pins(pin_dir)?.is_empty(),
+            wanted_sizes: WantedSizes {
+                lasting: preallocated
+                    .map(|group| (*group, MapSize::Largest))
+                    .collect(),
+                ..WantedSizes::default()
+            },
+            alarm_records: Some(AlarmRecords::open(&options.pin_dir)?),
+            are_lru_counts_stale: true,
+            has_links_to_old_programs: !relays::list_relay_pins(&options.pin_dir)?.is_empty(),
             has_old_stages: true,
             ..Self::default()
         })
@@ -119,9 +143,16 @@ impl Drop for MapStagingThread {
 
 impl Datapath {
     /// Starts or finishes a resize of the maps that are filling up, or whose size differs from the
-    /// options. Returns the time after which to call it again. The slow part of a resize runs on
-    /// another thread.
-    pub fn resize_maps_if_needed(&mut self) -> Duration {
+    /// options. The slow part of a resize runs on another thread.
+    ///
+    /// Call it every second, and again after the time that it returns. After `None`, also call it at an
+    /// [`alarm::InsertionAlarm`].
+    pub fn resize_maps_if_needed(&mut self) -> Option<Duration> {
+        let state = &mut self.map_resize_state;
+        let has_alarm = state.alarm_records.as_mut().is_some_and(AlarmRecords::take);
+        let had_alarm = mem::replace(&mut state.were_entries_inserted, has_alarm);
+        state.are_lru_counts_stale |= has_alarm;
+        state.is_check_requested = false;
         if let Err(error) = self.advance_resize() {
             self.record_failure(MapGroup::ALL, &error);
         }
@@ -130,13 +161,19 @@ impl Datapath {
         self.services
             .maps
             .write_setting(Setting::FlowTableMayGrow, may_grow.into());
-        if self.is_resizing_maps() {
-            STAGING_POLL_INTERVAL
-        } else if may_grow && state.flow_trend.is_burst {
-            BURST_CHECK_INTERVAL
+        if self.is_resizing_maps() || state.late_programs.is_loading() {
+            Some(STAGING_POLL_INTERVAL)
+        // The first alarm after a quiet time says nothing about the rate.
+        } else if may_grow && (state.flow_trend.is_burst || has_alarm && !had_alarm) {
+            Some(BURST_CHECK_INTERVAL)
         } else {
-            CHECK_INTERVAL
+            has_alarm.then_some(CHECK_INTERVAL)
         }
+    }
+
+    /// Returns whether a change needs [`Self::resize_maps_if_needed`] to be called at once.
+    pub const fn is_map_check_requested(&self) -> bool {
+        self.map_resize_state.is_check_requested
     }
 
     /// Takes over the latest flows of programs that a dead agent has left on replaced flow tables. Call it
@@ -168,19 +205,25 @@ impl Datapath {
         groups: impl IntoIterator<Item = MapGroup>,
         error: &DatapathError,
     ) {
+        // The next image keeps to the present limits.
+        self.map_resize_state.wanted_sizes.for_waiting_image.clear();
         let message = format!("{error}; {}", self.describe_growth_remedy());
         let failures = &mut self.map_resize_state.failures;
         failures.record(groups, &message, Instant::now());
     }
 
-    /// Resizes the maps of `groups` to their largest capacity, and blocks until that is done or has failed.
+    /// Gives the maps of `groups` their wanted size, and blocks until that is done or has failed.
     fn grow_maps_now(&mut self, mut groups: BTreeSet<MapGroup>) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
         }
         self.finish_resize();
-        groups.retain(|group| !self.capacities.is_full_size(*group));
-        self.start_resize(groups.clone(), self.options.max_flows)?;
+        let unmet = self
+            .map_resize_state
+            .wanted_sizes
+            .list_unmet(&self.capacities);
+        groups.retain(|group| unmet.contains_key(group));
+        self.start_resize(&groups, self.options.max_flows)?;
         self.finish_resize();
         let failure = self.find_failure(groups);
         failure.map_or(Ok(()), |message| {
@@ -218,7 +261,7 @@ impl Datapath {
             .map_resize_state
             .failures
             .select_due_groups(wanted, Instant::now());
-        self.start_resize(groups, flow_table_size)?;
+        self.start_resize(&groups, flow_table_size)?;
         match self.is_resizing_maps() {
             true => Ok(()),
             false => self.start_late_load(),
@@ -226,12 +269,13 @@ impl Datapath {
     }
 
     /// Starts the thread that creates and fills the resized maps of those `groups` that fit into memory, if there are any.
-    fn start_resize(&mut self, mut groups: BTreeSet<MapGroup>, flow_table_size: u32) -> Result<()> {
+    fn start_resize(&mut self, groups: &BTreeSet<MapGroup>, flow_table_size: u32) -> Result<()> {
         if groups.is_empty() {
             return Ok(());
         }
-        let threads = self.fit_resize_into_memory(&mut groups, flow_table_size);
-        if groups.is_empty() {
+        let mut sizes = (self.map_resize_state.wanted_sizes).select_sizes(groups, &self.capacities);
+        let threads = self.fit_resize_into_memory(&mut sizes, flow_table_size);
+        if sizes.is_empty() {
             return Ok(());
         }
         let loaded = self.links.ebpf.programs();
@@ -246,9 +290,7 @@ impl Datapath {
                 ..(*self.options).clone()
             },
             current_capacities: self.capacities.clone(),
-            new_capacities: self
-                .capacities
-                .with_max_capacity_for(&groups, flow_table_size),
+            new_capacities: self.capacities.with_sizes(&sizes, flow_table_size),
             flow_tables: self.services.flow_tables(),
             program_names: loaded.map(|(name, _)| name.to_owned()).collect(),
         };
@@ -259,7 +301,7 @@ impl Datapath {
         self.map_resize_state.map_staging_thread = Some(MapStagingThread {
             thread: Some(thread.map_err(DatapathError::from_io_error(&pin_dir))?),
             pin_dir,
-            resized_map_groups: groups,
+            resized_map_groups: sizes.into_keys().collect(),
         });
         Ok(())
     }

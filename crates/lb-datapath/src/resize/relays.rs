@@ -58,7 +58,10 @@ impl RelaySelector {
         for link in links {
             let name = link.program_name.as_str();
             if !relays.contains_key(name) {
-                let targets = [load_program(old, pin_dir, name)?, load_program(new, pin_dir, name)?];
+                let targets = [
+                    load_program(old, pin_dir, name)?,
+                    load_program(new, pin_dir, name)?,
+                ];
                 relays.insert(name, create_relay(pin_dir, name, targets, &selector)?);
             }
             if let Some(Some(relay)) = relays.get_mut(name) {
@@ -81,7 +84,8 @@ impl RelaySelector {
 pub(super) fn list_relay_pins(pin_dir: &Path) -> Result<Vec<PathBuf>> {
     let dir = pin_dir.join(DISPATCHERS_DIR);
     let names = list_pins(&dir)?.into_iter();
-    let names = names.filter(|name| name.starts_with(PIN_PREFIX) && !name.starts_with(STAGES_PIN_PREFIX));
+    let names =
+        names.filter(|name| name.starts_with(PIN_PREFIX) && !name.starts_with(STAGES_PIN_PREFIX));
     Ok(names.map(|name| dir.join(name)).collect())
 }
 

@@ -54,8 +54,9 @@ impl ResizePlan {
         let pin_dir = &self.options.pin_dir;
         let resize_staging_dir = resize_staging_dir(pin_dir);
         create_private_dir(&resize_staging_dir)?;
-        let is_staged =
-            |map: &MapSpec| map.holds_programs || self.current_capacities.get(map) != self.new_capacities.get(map);
+        let is_staged = |map: &MapSpec| {
+            map.holds_programs || self.current_capacities.get(map) != self.new_capacities.get(map)
+        };
         let find_pin = |map: &MapSpec| match is_staged(map) {
             true => resize_staging_dir.join(map.pin_name),
             false => dirs::pin_path(pin_dir, map),

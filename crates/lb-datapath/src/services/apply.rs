@@ -11,7 +11,7 @@ use std::{
 use imbl::{OrdMap, OrdSet};
 use lb_common::{
     Addr, AddressRoles, ArpNdpResponderKey, Backend, BackendId, Slot, SlotTable, config,
-    service::{dsr_lookup_table_index, previous_maglev_table_index},
+    service::{dsr_lookup_table_index, previous_maglev_table_index, round_robin_counter_index},
     stats::CounterId,
 };
 use lb_compile::image::{
@@ -345,7 +345,9 @@ impl ServiceMaps {
                         self.maps.services.set(extra_table as usize, empty.0);
                     }
                 }
-                self.maps.rr_counters.set(index, 0)?;
+                self.maps
+                    .rr_counters
+                    .set(round_robin_counter_index(index), 0)?;
             }
             let is_retained =
                 old.is_some_and(|old| self.keep_old_lookup_table_for_draining(index, old, table));

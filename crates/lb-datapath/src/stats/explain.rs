@@ -12,9 +12,7 @@ use crate::{
     Datapath, Links,
     error::{DatapathError, Result},
     kernel::syscall::repeat_interrupted_call,
-    load::{
-        TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP,
-    },
+    load::{TC_EGRESS, TC_FROM_POD, TC_INGRESS, TC_TO_POD, XDP},
 };
 
 /// Describes the packet for a dry run: the first packet of a client's flow.

@@ -63,6 +63,9 @@ pub(crate) fn choose_sizes(
     }
     let wanted = Footprint::on_this_machine(&datapath.preallocated_map_groups, datapath.max_flows);
     let fit = fit_into_limits(datapath, &wanted, limits, options.is_max_flows_set);
+    if !fit.has_room_to_grow {
+        datapath.small_map_groups.clear();
+    }
     let is_large_machine = datapath.preloaded_programs == lb_datapath::PreloadedPrograms::WithXdp
         || std::thread::available_parallelism()
             .is_ok_and(|cpus| cpus.get() > MAX_CPUS_FOR_SMALL_TABLE);

@@ -47,6 +47,9 @@ pub(super) fn open_datapath(
     let outgrown = loaded
         .into_iter()
         .flat_map(|loaded| MapGroup::estimate_groups_too_small_for(&loaded.desired));
+    if let Some(loaded) = loaded {
+        datapath_options.small_map_groups = MapGroup::estimate_small_groups_for(&loaded.desired);
+    }
     if prepared.tries_native_xdp {
         datapath_options.preloaded_programs = lb_datapath::PreloadedPrograms::WithXdp;
     }

@@ -149,6 +149,8 @@ fn an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_cli
     wait_until_owned_by(&group, VIP, node);
     let mut traffic = Traffic::start(group.client);
     traffic.run_for_ms(500);
+    let count_pins = || std::fs::read_dir(node.path("pin/v0")).unwrap().count();
+    let pins_at_rest = count_pins();
 
     start_agent(4096);
     node.kill_agent_at_link_update((naru_simulation::seed() % LINK_UPDATE_COUNT) as u32);
@@ -159,7 +161,7 @@ fn an_agent_that_is_killed_while_it_switches_to_a_larger_flow_table_costs_no_cli
     start_agent(4096);
     traffic.run_for_ms(5000);
     traffic.assert_connections_work(|_| true);
-    assert_eq!(std::fs::read_dir(node.path("pin/v0")).unwrap().count(), 0);
+    assert_eq!(count_pins(), pins_at_rest);
 }
 
 fn an_exhausted_pool_from_a_metallb_config_map_allocates_again_when_a_service_is_deleted() {

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use lb_api::ProblemKind;
-use naru_simulation::{Host, StopReason, Switch};
+use naru_simulation::{Host, StopReason, Switch, wait_until};
 
 use super::support::{
     Service, ask_once, assert_holds_for_ms, create_cluster, describe_pool, has_finding, identify,
@@ -60,9 +60,11 @@ fn an_oversized_service_is_refused_alone_and_a_thousand_maglev_ports_fit() {
     write_other_service(node, "naru.dev/algorithm: maglev", 1000, &ips[..1]);
     wait_until_cleared(node, "over-limit");
     assert_eq!(query_status(node).findings.problems, []);
-    let mut ports = query_services(node);
-    ports.retain(|port| port.name.starts_with("aaa/other:") && port.algorithm == "maglev");
-    assert_eq!(ports.len(), 1000);
+    wait_until("the maps have grown for the ports", 1000, || {
+        let mut ports = query_services(node);
+        ports.retain(|port| port.name.starts_with("aaa/other:") && port.algorithm == "maglev");
+        ports.len() == 1000
+    });
     group.client.set_gateway(node.ip());
     let server = ask_once(&group, SocketAddrV4::new(ips[0], 1000));
     assert_eq!(server, Some(identify(node)));

@@ -148,7 +148,7 @@ fn numbered_service(number: u8) -> ServiceSpec {
 }
 
 #[test]
-fn maps_start_at_about_28_mib_and_grow_without_breaking_a_connection() {
+fn maps_start_at_about_21_mib_and_grow_without_breaking_a_connection() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let pods = lab.topology().pods.clone();
     for service in (0..8).map(numbered_service) {
@@ -172,7 +172,7 @@ fn maps_start_at_about_28_mib_and_grow_without_breaking_a_connection() {
     let total: u64 = memory.values().sum();
     println!("{total} bytes at the start: {memory:?}");
     // Beyond 16 CPUs, the LRU maps start at their largest size.
-    let limit = 27 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
+    let limit = 21 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
     assert!((MIB..=limit).contains(&total), "{total} bytes");
 
     wait_until("the VIP is announced", || {
@@ -230,6 +230,37 @@ fn maps_start_at_about_28_mib_and_grow_without_breaking_a_connection() {
 }
 
 #[test]
+fn the_first_maglev_table_and_affinity_delay_no_endpoint_of_another_service() {
+    let scene = Scene::with_topology(scene::topology_with_pods(2), &[]);
+    let pods: Vec<Endpoint> = scene.pods().iter().map(Endpoint::from).collect();
+    let (old, new) = (numbered_service(0), numbered_service(1));
+    let new =
+        (new.with_algorithm(Algorithm::Maglev)).with_spec_field("sessionAffinity", "ClientIP");
+    let write = |services: &[(&ServiceSpec, &[Endpoint])]| {
+        let objects = (services.iter())
+            .flat_map(|(service, pods)| [service.to_yaml(), service.endpoints_yaml(pods)]);
+        let text = objects.collect::<Vec<_>>().join("\n---\n");
+        scene.manifests.write_file("extra.yaml", &text).unwrap();
+    };
+    let wait_for_answer = |service: &ServiceSpec| {
+        let curl = format!("curl -fsS --max-time 1 {}", service.url("/"));
+        wait_until("the Service is served", || {
+            scene.lab.netns("client").run_shell(&curl).is_ok()
+        });
+    };
+    write(&[(&old, &pods[..1])]);
+    wait_for_answer(&old);
+    let earlier_len = scene.agent.read_log().len();
+    write(&[(&old, &pods[1..]), (&new, &pods)]);
+    wait_for_answer(&new);
+    wait_for_map_size(&scene, "SLOTS", |bytes| bytes == 2 * MIB);
+    let log = scene.agent.read_log().split_off(earlier_len);
+    let (before_resize, _) = log.split_once("resized").unwrap();
+    assert!(before_resize.contains("applied"), "{log}");
+    assert_no_resize_failed(&scene);
+}
+
+#[test]
 #[ignore = "takes long: cargo xtask test --all"]
 fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connection() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
@@ -263,7 +294,13 @@ fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connect
         ConnectionChurn::start(&[client]),
         scene.agent.pin_dir().join("v0"),
     );
-    let count_relay_pins = || fs::read_dir(&relays).unwrap().count();
+    let count_pins = |of_stages: bool| {
+        let names = fs::read_dir(&relays).unwrap().flatten();
+        let names = names.map(|pin| pin.file_name().into_string().unwrap());
+        let is_selected = |name: &String| name.starts_with("relay-stages-") == of_stages;
+        names.filter(is_selected).count()
+    };
+    let (count_relay_pins, stage_pins_at_rest) = (|| count_pins(false), count_pins(true));
     scene.agent.restart_with(large).unwrap();
     let (pid, started_at) = (scene.agent.pid().unwrap(), Instant::now());
     while count_relay_pins() < 5 {
@@ -276,4 +313,7 @@ fn a_restart_with_another_max_flows_resizes_the_table_without_breaking_a_connect
     scene.agent.restart().unwrap();
     wait_for_map_size(&scene, "FLOWS", |bytes| bytes > 3 * MIB);
     wait_until("the relays are gone", || count_relay_pins() == 0);
+    wait_until("the old stages are gone", || {
+        count_pins(true) <= stage_pins_at_rest
+    });
 }

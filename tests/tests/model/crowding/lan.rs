@@ -153,11 +153,8 @@ impl Lan {
     pub(crate) fn finish_growth(&mut self) {
         for node in &mut self.nodes {
             while node.datapath.is_resizing_maps() {
-                thread::sleep(
-                    node.datapath
-                        .resize_maps_if_needed()
-                        .min(Duration::from_millis(20)),
-                );
+                let delay = node.datapath.resize_maps_if_needed().unwrap_or_default();
+                thread::sleep(delay.min(Duration::from_millis(20)));
             }
             assert_eq!(node.datapath.last_resize_failure(), None);
         }
