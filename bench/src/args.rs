@@ -37,6 +37,18 @@ Examples:
   cargo xtask bench compare main
   cargo xtask bench compare 925797c --turns 6 -- --part first --only maglev-dsr")]
     Compare(CompareArgs),
+    /// Compare the CPU time of a first build with that of another commit
+    #[command(after_help = "\
+Clones HEAD and COMMIT, and runs `cargo xtask package` in both at the same time. Downloads and the
+installed toolchains are shared with this checkout.
+
+Examples:
+  # About 30 CPU minutes
+  cargo xtask bench build 978c2df5")]
+    Build {
+        /// The commit to compare with
+        commit: String,
+    },
     /// Measure connections and requests per second, compared with other load balancers and with
     /// plain routing
     #[command(after_help = "\
@@ -86,8 +98,8 @@ Examples:
     Update(UpdateArgs),
     /// Measure what one use of each feature costs the agent, at two sizes
     #[command(after_help = "\
-Times edits, pods, scrapes and commands among many Services, backends by name, health checks, a takeover
-and a refused file. Needs root, or sudo.
+Times edits, pods, scrapes and commands among many Services, backends by name, health checks, a takeover,
+a refused file and idle agents. Needs root, or sudo.
 
 Examples:
   # About five minutes
@@ -424,6 +436,8 @@ pub(crate) enum CostsPart {
     Takeover,
     /// `naru check` of a service that is past the limits
     Refusal,
+    /// Wake-ups of idle agents, alone and in groups
+    Idle,
 }
 
 /// Arguments of the `costs` benchmark.
@@ -433,7 +447,7 @@ pub(crate) struct CostsArgs {
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "services,names,checks,takeover,refusal"
+        default_value = "services,names,checks,takeover,refusal,idle"
     )]
     pub(crate) part: Vec<CostsPart>,
     /// Also measure this `naru` binary, and print the ratios

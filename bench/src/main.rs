@@ -121,7 +121,11 @@ fn list_measurements(bench: &Bench) -> Vec<Measurement<'_>> {
             Measurement::new("gossip", &args.common, || gossip::run_benchmark(args))
         }
         Bench::Failover(args) => return failover::list_measurements(args),
-        Bench::All(_) | Bench::Compare(_) | Bench::HttpClient(_) | Bench::HttpServer => {
+        Bench::All(_)
+        | Bench::Compare(_)
+        | Bench::Build { .. }
+        | Bench::HttpClient(_)
+        | Bench::HttpServer => {
             return Vec::new();
         }
     };

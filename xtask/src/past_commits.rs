@@ -38,6 +38,11 @@ pub(crate) fn ensure_latest_release() -> Result<PathBuf> {
 
 /// Returns the path of a debug build of `program` at `revision`. Builds it unless it is cached.
 pub(crate) fn ensure_program_of_revision(revision: &str, program: &str) -> Result<PathBuf> {
+    Ok(ensure_program_of_commit(&resolve_revision(revision)?, program)?.join(program))
+}
+
+/// Returns the hash of the commit that `revision` names.
+pub(crate) fn resolve_revision(revision: &str) -> Result<String> {
     let mut git = Command::new("git");
     git.current_dir(host::workspace_root());
     git.args(["rev-parse", "--verify", "--quiet", "--end-of-options"]);
@@ -47,8 +52,7 @@ pub(crate) fn ensure_program_of_revision(revision: &str, program: &str) -> Resul
         output.status.success(),
         "{revision} is no commit of this repository; a shallow clone needs `git fetch --unshallow`"
     );
-    let commit = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-    Ok(ensure_program_of_commit(&commit, program)?.join(program))
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Returns the directory of `commit` in the cache. Builds `program` there, unless it exists.

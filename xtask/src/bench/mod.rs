@@ -2,6 +2,7 @@
 
 #[path = "../../../bench/src/args.rs"]
 mod args;
+mod first_build;
 
 use std::{
     env,
@@ -22,6 +23,9 @@ const PROGRAM: &str = "naru-bench";
 
 /// Builds what the benchmark needs, and executes `naru-bench` as root with the user's arguments.
 pub(crate) fn run(bench: &Bench) -> Result<ExitCode> {
+    if let Bench::Build { commit } = bench {
+        return first_build::compare_with(commit);
+    }
     // `env` sets the variables, because sudo would drop them.
     let mut command = host::root_command_with_env(Path::new("env"))?;
     setup::ensure_prerequisites(list_setup_tasks(bench))?;

@@ -84,6 +84,16 @@ pub(super) fn count_writes(agent: &Agent) -> Result<f64> {
     read_process_field(agent, "io", "syscw")
 }
 
+/// Returns how often the agent's present threads have gone to sleep.
+pub(super) fn count_wake_ups(agent: &Agent) -> Result<f64> {
+    let threads = fs::read_dir(format!("/proc/{}/task", find_pid(agent)?))?;
+    let counts = threads.map(|thread| {
+        let file = format!("task/{}/status", thread?.file_name().display());
+        read_process_field(agent, &file, "voluntary_ctxt_switches")
+    });
+    counts.sum()
+}
+
 pub(super) fn read_map_mib(agent: &Agent) -> Result<f64> {
     Ok(pinned_maps_memory_bytes(agent.pin_dir())? as f64 / f64::from(1 << 20))
 }

@@ -1,11 +1,17 @@
 //! The `costs` benchmark: what one use of each feature costs the agent, at several sizes.
 
 mod backends;
+mod idle;
 mod meter;
 mod services;
 mod takeover;
 
-use std::{fs, path::Path};
+use std::{
+    fs::{self, OpenOptions},
+    io::Write,
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
+};
 
 use anyhow::{Context, Result};
 use naru_lab::{AgentOptions, Lab};
@@ -26,7 +32,11 @@ pub(crate) fn run_benchmark(args: &CostsArgs) -> Result<Report> {
     let baseline = baseline.transpose()?;
     let mut report = Report::default();
     for part in &args.part {
-        for &size in &args.services {
+        let size_count = match part {
+            CostsPart::Idle => 1,
+            _ => args.services.len(),
+        };
+        for &size in args.services.iter().take(size_count) {
             let (title, costs) = measure_part(*part, &naru, size)?;
             let baseline_costs = match &baseline {
                 Some(baseline) => measure_part(*part, baseline, size).context("baseline")?.1,
@@ -64,6 +74,7 @@ fn measure_part(part: CostsPart, naru: &Path, services: u32) -> Result<(String, 
             "frontends of one service, with four times as many servers",
             backends::measure_check_of_oversized_service,
         ),
+        CostsPart::Idle => return Ok(("Idle agents".to_owned(), idle::measure_groups(naru)?)),
     };
     Ok((format!("{count} {unit}"), measure(naru, count)?))
 }
@@ -73,4 +84,14 @@ fn write_config(lab: &Lab, naru: &Path, config: &serde_json::Value) -> Result<Ag
     let path = lab.dir().join("naru.yaml");
     fs::write(&path, config.to_string()).with_context(|| path.display().to_string())?;
     Ok(AgentOptions::new(naru).arg("--config").arg(path))
+}
+
+/// Like [`write_config`], for the agents of a group.
+fn write_group_config(lab: &Lab, naru: &Path, config: &serde_json::Value) -> Result<AgentOptions> {
+    let key = lab.dir().join("gossip.key");
+    let mut file = OpenOptions::new();
+    let mut file = file.write(true).create_new(true).mode(0o600).open(&key)?;
+    writeln!(file, "{:064x}", fastrand::u128(..))?;
+    let options = write_config(lab, naru, config)?;
+    Ok(options.arg("--gossip-key").arg(key))
 }

@@ -1,10 +1,8 @@
 //! The costs of replicated flows: on a quiet pair, and on the node that takes them over.
 
 use std::{
-    fs::OpenOptions,
-    io::Write,
     net::{Ipv4Addr, SocketAddrV4, TcpListener},
-    os::{fd::AsRawFd, unix::fs::OpenOptionsExt},
+    os::fd::AsRawFd,
     path::Path,
 };
 
@@ -15,7 +13,7 @@ use nix::sys::socket::{
 };
 use serde_json::json;
 
-use super::{Costs, meter, write_config};
+use super::{Costs, meter, write_group_config};
 use crate::failover::wait_for_stable_vip_owner;
 
 const PAIR: [&str; 2] = ["nuc01", "nuc02"];
@@ -40,16 +38,7 @@ pub(super) fn measure_takeover(naru: &Path, flow_count: u32) -> Result<Costs> {
         "nodes": {PAIR[0]: find_address(PAIR[0])?, PAIR[1]: find_address(PAIR[1])?},
         "services": Vec::from_iter(services),
     });
-    let key = lab.dir().join("gossip.key");
-    let mut file = OpenOptions::new();
-    writeln!(
-        file.write(true).create_new(true).mode(0o600).open(&key)?,
-        "{:064x}",
-        fastrand::u128(..)
-    )?;
-    let options = write_config(&lab, naru, &config)?
-        .arg("--gossip-key")
-        .arg(key);
+    let options = write_group_config(&lab, naru, &config)?;
     let [mut owner, mut standby] = [
         lab.start_agent(PAIR[0], options.clone())?,
         lab.start_agent(PAIR[1], options)?,
