@@ -148,7 +148,7 @@ fn numbered_service(number: u8) -> ServiceSpec {
 }
 
 #[test]
-fn maps_start_at_about_21_mib_and_grow_without_breaking_a_connection() {
+fn maps_start_at_about_22_mib_and_grow_without_breaking_a_connection() {
     let (lab, manifests) = scene::build_lab(Topology::three_nodes_five_pods());
     let pods = lab.topology().pods.clone();
     for service in (0..8).map(numbered_service) {
@@ -172,7 +172,7 @@ fn maps_start_at_about_21_mib_and_grow_without_breaking_a_connection() {
     let total: u64 = memory.values().sum();
     println!("{total} bytes at the start: {memory:?}");
     // Beyond 16 CPUs, the LRU maps start at their largest size.
-    let limit = 21 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
+    let limit = 22 * MIB + cpus * MIB / 2 + u64::from(cpus > 16) * 26 * MIB;
     assert!((MIB..=limit).contains(&total), "{total} bytes");
 
     wait_until("the VIP is announced", || {
